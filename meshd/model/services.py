@@ -177,6 +177,7 @@ class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ended_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**48)] = 0  # Unix time; 0 for a crash loop
     stable_s: U16 = 0  # a crash loop has ended once the container has run for this long
     dismissed: bool = False  # the operator has cleared the alarm
+    service: Short = ""  # PROJECT/SERVICE, if the container is from Compose
 
     @property
     def is_loop(self) -> bool:

@@ -120,6 +120,16 @@ def test_a_restart_of_docker_is_reported_only_if_it_leaves_a_project_incomplete(
     assert "web" not in ever_reported(here)
 
 
+def test_a_service_that_cannot_start_is_reported_until_it_is_removed(wiki):
+    here, docker = wiki
+    docker.refused("run", "-d", "--name=trial", "--network=wiki", IMAGE, "/typo")
+    docker.refused("run", "-d", "--name=api", "--network=wiki", *compose(), IMAGE, "/typo")
+    expect(here, api="Docker could not start it")
+    docker.well("rm", "api")
+    expect(here)
+    assert re.search("(?s)could not start.*crash-cleared", here.meshctl("events", "--filter=name=api").stdout)
+
+
 @pytest.mark.skipif(not Path("/sys/fs/cgroup/memory").is_dir(), reason="needs the memory cgroup, version 1")
 def test_a_container_that_runs_out_of_memory_is_reported_as_such(wiki):
     here, docker = wiki

@@ -95,7 +95,14 @@ EVENTS = {
         ),
     },
     "Problems": {
-        "alarm": ("alarm text", "A problem began that `meshctl status` shows and `meshctl doctor` explains."),
+        "alarm": (
+            "alarm text name",
+            "A problem began that `meshctl status` shows and `meshctl doctor` explains. `name` is present for a crashed container.",
+        ),
+        "crash-cleared": (
+            "name host",
+            "A crashed container is no longer reported, usually because it runs again, was removed or was dismissed.",
+        ),
         "conflict": (
             "alarm network hosts text",
             "Two hosts or machines claim the same identity, name or address. Only `text` is always present.",

@@ -38,27 +38,35 @@ class CrashAlarms:
 
     async def _run(self) -> None:
         alarms = self._cluster.alarms
-        raised: dict[str, Alarm] = {}
+        events = self._cluster.events
+        raised: dict[str, tuple[str, Crash]] = {}
         while True:
             self._changed = trio.Event()
-            before = raised
-            found = (_alarm(host, crash) for host, crash in crashed_containers(self._cluster))
-            raised = {alarm.subject: alarm for alarm in found}
-            for subject in before.keys() - raised.keys():
+            over = raised
+            raised = {}
+            for host, crash in crashed_containers(self._cluster):
+                alarm = _alarm(host, crash)
+                raised[alarm.subject] = host, crash
+                over.pop(alarm.subject, None)
+                if alarm not in alarms.active():
+                    alarms.report(alarm, event=False)
+                    events.publish("alarm", name=crash.name, alarm=CRASHED.code, text=alarm.text)
+            for subject, (host, crash) in over.items():
                 alarms.clear(CRASHED, subject)
-            for alarm in raised.values():
-                alarms.report(alarm)
+                events.publish("crash-cleared", name=crash.name, host=host)
             await self._changed.wait()
 
 
 def _alarm(host: str, crash: Crash) -> Alarm:
     when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(crash.ended_ms // 1000))
-    ended = "crashed at" if "exit code" in crash.reason else "has been down since"
+    has_exited = "exit code" in crash.reason
+    ended = "crashed at" if has_exited else "has been down since"
     state = "keeps crashing" if crash.is_loop else f"{ended} {when}"
-    logs = quote_command("docker", "logs", crash.name)
+    look = ("logs",) if has_exited else ("inspect", "--format", "{{json .State}}")
+    why = quote_command("docker", *look, crash.name)
     return CRASHED(
         f"{crash.name} on {host} {state} ({crash.reason})",
-        f"see why with `{logs}`, then either run `meshctl status --dismiss`, or fix the cause and run",
+        f"see why with `{why}`, then either run `meshctl status --dismiss`, or fix the cause and run",
         remedy=quote_command("docker", "restart" if crash.is_loop else "start", crash.name),
         subject=f"{host} {crash.id}",
         host=host,

@@ -1,7 +1,6 @@
 """Decides which of this host's containers have crashed, and gossips the list. crashalarms.py reports it."""
 
 import math
-import statistics
 from collections.abc import Awaitable, Callable, Container, Sequence
 from typing import NamedTuple
 
@@ -14,16 +13,19 @@ from meshd.errors import MeshdError
 from meshd.features.addresses.former import FormerAddresses
 from meshd.model import CRASHES_MAX, Crash, Crashes, Item, Kind, Version
 from meshd.runtimes.docker.datadir import LOST_EXIT_CODE
-from meshd.runtimes.docker.exits import STARTUP_S, ContainerExit, SavedRun, SavedRuns
+from meshd.runtimes.docker.exits import ContainerExit, SavedRun, SavedRuns
 from meshd.system.agent.cluster import Cluster
 
 log = structlog.get_logger("meshd.docker")
 
 SETTLE_S = 2.0  # events come in bursts, and at a shutdown, containers may end just before dockerd does
+KILLED_EXIT_CODE = 137
 POLL_S = 5.0
+FIRST_START_S = 600.0  # how long Compose may wait for dependencies before it starts a new container
 RETRY_MAX_S = 300.0
 LOOP_CRASHES = 3  # this many within LOOP_WINDOW_S are a crash loop
 LOOP_WINDOW_S = 3600.0
+AT_ONCE_S = 3.0  # in a loop, a run this short is a crash even if its exit code is 0
 STABLE_RUNS = 3  # a loop has ended once the container has run this many times as long as usual
 STABLE_MIN_S = 20
 STABLE_MAX_S = 1800
@@ -49,7 +51,7 @@ def judge(
         return _crash_loop(run, exits, known if known and known.is_loop else None, facts.now)
     ended_ms = int(run.ended_at * 1000)
     if known and known.ended_ms == ended_ms:
-        return known
+        return replace(known, name=run.name)
     last = exits[-1] if exits and exits[-1].ended_at >= run.ended_at else None
     # The files also count a reload signal as a stop. The events miss a stop between two restarts.
     was_stopped = run.signalled and (last is None or last.requested or run.restarts)
@@ -65,7 +67,7 @@ def judge(
         reason = "not started again after Docker or the host restarted"
     else:
         return None
-    return Crash(run.id, run.name, reason, ended_ms)
+    return Crash(run.id, run.name, reason, ended_ms, service=run.service)
 
 
 def _crash_loop(
@@ -75,25 +77,30 @@ def _crash_loop(
     crashes = [
         each
         for each in exits[-run.restarts :]
-        if now - each.ended_at < LOOP_WINDOW_S and (each.exit_code or each.ran_s < STARTUP_S)
+        if now - each.ended_at < LOOP_WINDOW_S and (each.exit_code or each.ran_s < AT_ONCE_S)
     ]
     if len(crashes) >= LOOP_CRASHES:
-        usual_s = statistics.median_low(each.ran_s for each in crashes[1:])
+        runs_s = sorted(each.ran_s for each in crashes[1:])
+        usual_s = runs_s[(len(runs_s) - 1) // 2]
         stable_s = min(max(int(STABLE_RUNS * usual_s), STABLE_MIN_S), STABLE_MAX_S)
         loop = Crash(run.id, run.name, _exit_reason(crashes[-1]), stable_s=stable_s)
     elif known and (crashes or not exits):  # meshd has restarted, and has not seen the earlier exits
         loop = known
-    elif run.restarting and run.restarts >= LOOP_CRASHES and run.ended_at - run.started_at < STARTUP_S:
+    elif run.restarting and run.restarts >= LOOP_CRASHES and run.ended_at - run.started_at < AT_ONCE_S:
         loop = Crash(run.id, run.name, _exit_reason(run), stable_s=STABLE_MIN_S)
     else:
         return None
     if run.running and now - run.started_at >= loop.stable_s:
         return None
-    return replace(loop, dismissed=bool(known and known.dismissed))
+    return replace(loop, service=run.service, dismissed=bool(known and known.dismissed))
 
 
 def _exit_reason(ended: SavedRun | ContainerExit) -> str:
-    return f"{'out of memory, ' if ended.out_of_memory else ''}exit code {ended.exit_code}"
+    code = f"exit code {ended.exit_code}"
+    if not ended.out_of_memory:
+        return code
+    was_killed = ended.exit_code == KILLED_EXIT_CODE
+    return f"out of memory, {code}" if was_killed else f"{code}, after one of its processes ran out of memory"
 
 
 class CrashWatcher:
@@ -159,8 +166,12 @@ class CrashWatcher:
             crashes = sorted([*filter(None, judged)][:CRASHES_MAX], key=lambda each: each.name)
             stopped = {run.service for run in saved.runs if run.signalled and not run.running} - {""}
             await self._publish(Crashes(tuple(crashes), tuple(sorted(stopped)[:CRASHES_MAX])))
-        is_restarting = any(run.restarting for run in saved.runs)
-        return is_restarting or any(each.is_loop or not each.dismissed for each in crashes)
+        # A failed start may cause no event.
+        is_start_due = any(
+            run.restarting or (not run.started_at and now - run.ended_at < FIRST_START_S)
+            for run in saved.runs
+        )
+        return is_start_due or any(each.is_loop or not each.dismissed for each in crashes)
 
     def _is_project_running(self, project: str) -> bool:
         endpoints = self._cluster.endpoints.values()

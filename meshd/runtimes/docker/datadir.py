@@ -109,6 +109,7 @@ class SavedContainerConfig(msgspec.Struct, frozen=True):
     Config: _Config = _Config()
     HasBeenManuallyStopped: bool = False
     RestartCount: int = 0
+    Created: str = ""
 
 
 def unix_time(text: str) -> float:

@@ -4,6 +4,7 @@ Two sources are needed. Docker's files cover the time while meshd was down, but 
 a container restarts. Its events have every exit, but are not kept.
 """
 
+import math
 import signal
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ import msgspec
 from meshd.runtimes.docker.datadir import DockerdInfo, SavedContainerConfig, unix_time
 
 STARTUP_S = 10.0  # Docker counts a start as successful once the container has run for this long
+SIGNAL_S = 10.0  # a container that outlives another signal than its stop signal was not meant to stop
 RELOAD_SIGNALS = {f"{each:d}" for each in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)}
 
 
@@ -33,8 +35,8 @@ class SavedRun(msgspec.Struct, frozen=True, array_like=True):
 
     id: str
     name: str
-    started_at: float  # Unix time
-    ended_at: float
+    started_at: float  # Unix time; 0 if the container has never run
+    ended_at: float  # if it has never run, the time of its creation
     running: bool = False
     restarting: bool = False  # waiting for the restart policy's delay
     restarts: int = 0  # by the restart policy, since the last manual start
@@ -56,7 +58,7 @@ class SavedRuns(msgspec.Struct, frozen=True):
 class _Run:
     started_at: float = 0.0
     out_of_memory: bool = False
-    requested: bool = False
+    requested_until: float = 0.0  # an exit before this time is the result of a signal
 
 
 class ExitTracker:
@@ -74,30 +76,36 @@ class ExitTracker:
         elif action == "oom":
             self._runs.setdefault(id_, _Run()).out_of_memory = True
         elif action == "kill" and attributes.get("signal") not in RELOAD_SIGNALS - {f"{stop_signal:d}"}:
-            self._runs.setdefault(id_, _Run()).requested = True
+            run = self._runs.setdefault(id_, _Run())
+            is_stop = attributes.get("signal") in (f"{stop_signal:d}", f"{signal.SIGKILL:d}")
+            run.requested_until = max(run.requested_until, math.inf if is_stop else at + SIGNAL_S)
         elif action in ("die", "destroy"):
             run = self._runs.pop(id_, _Run())
             if action == "die" and (code := attributes.get("exitCode", "")).isdecimal():
                 name = attributes.get("name", "")
                 ran_s = at - run.started_at
-                return ContainerExit(id_, name, at, ran_s, int(code), run.out_of_memory, run.requested)
+                requested = at < run.requested_until
+                return ContainerExit(id_, name, at, ran_s, int(code), run.out_of_memory, requested)
         return None
 
 
 def read_saved_runs(installation: DockerdInfo, networks: frozenset[str]) -> list[SavedRun]:
-    """List the containers on these networks that may have crashed, latest exit first. Raises OSError."""
+    """List the containers that may have crashed, latest exit first. Raises OSError.
+
+    ``networks`` has ids and names, because a container has only its networks' names before its first start.
+    """
     runs = []
     for files in installation.containers():
         saved = files.saved()
         state = saved.State
         labels = saved.Config.Labels
-        joined = {each.NetworkID for each in (saved.NetworkSettings.Networks or {}).values()}
+        joined = {each.NetworkID or name for name, each in (saved.NetworkSettings.Networks or {}).items()}
         if joined & networks and _may_have_crashed(saved):
             run = SavedRun(
                 id=files.id,
                 name=saved.Name.removeprefix("/")[:255],
                 started_at=unix_time(state.StartedAt),
-                ended_at=unix_time(state.FinishedAt),
+                ended_at=unix_time(state.FinishedAt) or unix_time(saved.Created),
                 running=state.Running and not state.Restarting,
                 restarting=state.Restarting,
                 restarts=saved.RestartCount,
@@ -112,12 +120,10 @@ def read_saved_runs(installation: DockerdInfo, networks: frozenset[str]) -> list
 
 
 def _may_have_crashed(saved: SavedContainerConfig) -> bool:
-    """Rule out containers that have never ended, and one-off commands."""
+    """Rule out containers that are still in their first run, and one-off commands."""
     state = saved.State
     if state.Running:
         return saved.RestartCount > 0
-    if not unix_time(state.FinishedAt):
-        return False
     if (labels := saved.Config.Labels) and labels.one_off:
         return labels.one_off != "True"
     has_started = unix_time(state.FinishedAt) - unix_time(state.StartedAt) >= STARTUP_S

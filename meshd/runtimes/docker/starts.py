@@ -97,10 +97,11 @@ class StartingContainerFinder:
         return []
 
     async def _saved_runs(self, asked: ContainerStartQuery) -> exits.SavedRuns:
-        # While dockerd starts or shuts down, its containers look crashed. It answers no ping at those times.
+        # While dockerd starts or shuts down, its containers look crashed. It does not answer at those times.
         installation = asked.installation.with_verified_paths()
-        await engine.get_bytes(self._path, "/_ping")
-        runs = await trio.to_thread.run_sync(exits.read_saved_runs, installation, asked.networks)
+        networks = await engine.get(self._path, "/networks", list[_Network])
+        ours = asked.networks | {each.Name for each in networks if each.Id in asked.networks}
+        runs = await trio.to_thread.run_sync(exits.read_saved_runs, installation, ours)
         await engine.get_bytes(self._path, "/_ping")
         return exits.SavedRuns(runs[:LISTED_MAX], installation.started_at())
 

@@ -197,7 +197,7 @@ ITEMS: dict[str, Item] = {
     ),
     "data-location": Item(Kind.DATA_LOCATION, b"\x9d" * 16, Version(5, 1, A), DataLocation("shop", "db", B, "host2", b"\2" * 6, (RecordedMount("/data", "./db", "/opt/shop/db", 3, 4, True, "a", True),), "/opt/shop", b"p" * 96)),
     "data-location-removed": Item(Kind.DATA_LOCATION, b"\x9e" * 16, Version(6, 0, A), DataLocation("shop", "db", B, "host2", b"", ()), dead=True),
-    "crashes": Item(Kind.CRASHES, A, Version(0, 9, A), Crashes((Crash("d" * 64, "db", "exit code 1", 5), Crash("a" * 64, "api", "exit code 2", 0, 20, True)), ("shop/web",))),
+    "crashes": Item(Kind.CRASHES, A, Version(0, 9, A), Crashes((Crash("d" * 64, "db", "exit code 1", 5), Crash("a" * 64, "api", "exit code 2", 0, 20, True, "shop/api")), ("shop/web",))),
     "client-removal": Item(Kind.CLIENT_REMOVAL, b"\x7d" * 16, Version(0, 0, A), ClientRemoval(NET)),
     "service-seen": Item(Kind.SERVICE, b"\x8a" * 16, Version(7, 9, A), Service(NET, "till", 8, (V4,), A, seen=SEEN)),
     "record-seen": Item(Kind.RECORD, b"\x8b" * 16, Version(7, 9, A), DnsRecord("nas.lan", V4, seen=SEEN)),

@@ -141,8 +141,9 @@ class Monitor:
 
     def _unplanned_faults(self) -> dict[ServiceId, _ServiceFaultHistory]:
         """Return the faults, except those of services whose containers were stopped on purpose."""
-        records = crash_records(self._cluster) if self._faults else ()
-        stopped = {name for _, record in records for name in record.stopped}
+        records = [record for _, record in crash_records(self._cluster)] if self._faults else []
+        stopped = {name for record in records for name in record.stopped}
+        stopped -= {crash.service for record in records for crash in record.containers}
         return {
             id_: faults
             for id_, faults in self._faults.items()

@@ -134,8 +134,8 @@ async def watched():
     async def read():
         return SavedRuns(runs, 0)
 
-    async def save(**state):
-        runs[:] = [replace(DB, ended_at=two.clock.wall_ms() / 1000, **state)] if state else []
+    async def save(*others, **state):
+        runs[:] = [replace(DB, ended_at=two.clock.wall_ms() / 1000, **state), *others] if state else []
         watcher.containers_changed()
         await trio.sleep(10)
 
@@ -175,3 +175,11 @@ async def test_an_empty_service_is_not_down_while_its_containers_are_stopped_on_
             await save(**state)
             assert services.monitor.outages() == {("blue", "db"): is_down}
             assert ("no-backends" in host.alarms) is is_down
+        await save(replace(DB, id="replica", signalled=True), exit_code=1)
+        assert services.monitor.outages() == {("blue", "db"): True}
+
+
+def test_a_crash_long_after_a_thread_dump_was_not_requested():
+    tracker = ExitTracker()
+    tracker.note("id", "kill", {"signal": "3"}, 100, 15)
+    assert not tracker.note("id", "die", {"exitCode": "1"}, 200, 15).requested
