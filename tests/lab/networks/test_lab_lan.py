@@ -2,7 +2,6 @@
 lab's LAN, 192.0.2.0/24, has the hosts on it and the gateway 192.0.2.254."""
 
 import itertools
-import json
 from collections.abc import Iterator
 
 import pytest
@@ -107,9 +106,9 @@ def test_a_restarted_daemon_knows_its_endpoints_in_containers_again(
     host.wait_in_sync()
     assert ping(end.ns, GATEWAY).lost == 0
     wires.ip("-n", end.ns, "link", "del", "eth0")
-    (missing,) = json.loads(host.meshctl("-o", "json", "diff").stdout)["missing"]
-    assert missing["what"] == f"dev mu{end.endpoint['id'][:8]}"
-    host.json("detach", yard, "--netns", end.path)
+    successor = attach(host, yard, "--ip", end.endpoint["ips"][0].split("/")[0])
+    assert [each["id"] for each in host.get("endpoints", network=yard)] == [successor.endpoint["id"]]
+    host.json("detach", yard, "--netns", successor.path)
     host.wait_in_sync()
 
 
