@@ -197,6 +197,7 @@ class FirewallSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     open_forward: bool = True
     enable_forwarding: bool = True
+    tracking: Literal["all", "isolated"] = "all"
 
 
 class DnsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

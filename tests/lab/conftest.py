@@ -38,18 +38,20 @@ def _slower_polling() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _acceleration() -> Iterator[None]:
-    """With MESHD_ACCELERATE=1, turn acceleration on in every lab."""
+def _settings_from_environment() -> Iterator[None]:
+    """Apply MESHD_ACCELERATE=1 and MESHD_TRACKING=isolated to every lab."""
     write_config = Lab._write_config
 
-    def accelerated(lab: Lab, host: Host, *command: str) -> object:
+    def configured(lab: Lab, host: Host, *command: str) -> object:
         written = write_config(lab, host, *command)
-        host.configure(acceleration={"enabled": True})
+        if os.environ.get("MESHD_ACCELERATE") == "1":
+            host.configure(acceleration={"enabled": True})
+        if tracking := os.environ.get("MESHD_TRACKING"):
+            host.configure(firewall={"tracking": tracking})
         return written
 
     with pytest.MonkeyPatch.context() as patch:
-        if os.environ.get("MESHD_ACCELERATE") == "1":
-            patch.setattr(Lab, "_write_config", accelerated)
+        patch.setattr(Lab, "_write_config", configured)
         yield
 
 

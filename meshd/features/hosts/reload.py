@@ -33,6 +33,7 @@ LIVE = frozenset(
         "feeds.prometheus",
         "feeds.traefik",
         "firewall.open_forward",
+        "firewall.tracking",
         "gossip.advertise",
         "gossip.failed_rows_age_h",
         "gossip.seeds",
