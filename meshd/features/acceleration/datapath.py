@@ -69,6 +69,7 @@ class Datapath:
     ) -> None:
         """Follow a change of some networks and endpoints."""
         with self._stopping_on_error():
+            self._follow_tracking(written)
             self._plan.follow(written.view, written.parts, changed)
             self._write_map_changes()
             if self._running and (me := written.view.hosts.get(written.view.me)) != self._me:
@@ -80,6 +81,7 @@ class Datapath:
         with self._stopping_on_error():
             if _conntrack_is_strict():
                 raise KernelError(STRICT_CONNTRACK)
+            self._follow_tracking(written)
             self._plan.replace_exclusions(self._excluded_endpoints(written))
             networks = written.parts.keys() | self._plan.networks()
             self._plan.follow(written.view, written.parts, dict.fromkeys(networks, frozenset()))
@@ -175,6 +177,11 @@ class Datapath:
     def _set_underlay(self, wanted: Underlay | None) -> None:
         with self._switches:
             self._maps.set_underlay(None if self._held else wanted)
+
+    def _follow_tracking(self, written: WrittenKernelState) -> None:
+        """Switch TCP's samples after the policy's rules, so that the old rules use up no sample."""
+        with self._switches:
+            self._maps.set_tcp_tracked(written.view.tracks_all_tcp)
 
     def _read_qdiscs(self) -> None:
         self._queues = filters.qdiscs_by_device(self._netlink)

@@ -22,13 +22,14 @@ _U32 = struct.Struct("=I")
 _ADDRESS = struct.Struct("=II16s")  # VNI, IP version, address
 _LOCATION = struct.Struct("=I4sI6s??HH")  # ifindex, VTEP, serial, MAC, remote, nat_target, source ports
 _UNDERLAY = struct.Struct("=I4s2s2x")  # ifindex, VTEP, VXLAN port
-_SETTINGS = struct.Struct(f"={_UNDERLAY.size}sHH")
+_SETTINGS = struct.Struct(f"={_UNDERLAY.size}sHHI")
 
 
 class _Settings(NamedTuple):
     underlay: bytes = b""
     sample_all: bool = False
     sample_udp: bool = False
+    tcp_epoch: int = 0
 
 
 class Address(NamedTuple):
@@ -66,6 +67,7 @@ class Maps:
         self._entries: dict[Address, Location] = {}
         self._users: Counter[int] = Counter()  # the number of entries, by device
         self._serials = itertools.count(1)
+        self._epochs = itertools.count(1)
         self._settings = _Settings()
 
     def close(self) -> None:
@@ -114,6 +116,11 @@ class Maps:
     def sample_udp(self, on: bool) -> None:
         """Do the same for the UDP packets to other hosts. Raises KernelError."""
         self._write_settings(self._settings._replace(sample_udp=on))
+
+    def set_tcp_tracked(self, tracked: bool) -> None:
+        """Start or stop the samples of TCP. A start forgets all earlier samples. Raises KernelError."""
+        if tracked != bool(self._settings.tcp_epoch):
+            self._write_settings(self._settings._replace(tcp_epoch=next(self._epochs) if tracked else 0))
 
     def counters(self) -> dict[str, int]:
         """Return the number of packets on each of PATHS since loading. Raises KernelError."""

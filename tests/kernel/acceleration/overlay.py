@@ -39,8 +39,15 @@ SETTLING_PORT = 53  # DNS is never accelerated
 SILENT_PORT = 9  # the containers do not answer TCP segments to this port
 SO_SNDBUFFORCE, SO_RCVBUFFORCE = 32, 33
 
-MODES = {"off": (0, 0), "redirecting": (2, 2), "first host": (3, 0), "second host": (0, 3), "on": (3, 3)}
-"""What each host does: 0 is nothing, 2 is skipping the bridge, and 3 is also tunnelling."""
+MODES = {
+    "off": (0, 0),
+    "redirecting": (2, 2),
+    "first host": (3, 0),
+    "second host": (0, 3),
+    "on": (3, 3),
+    "unsampled": (4, 4),
+}
+"""What each host does: 0 is nothing, 2 skips the bridge, 3 also tunnels, and 4 also takes no samples of TCP."""
 
 _NO_SEGMENTATION = ("tso", "off", "tx-udp_tnl-segmentation", "off", "tx-udp_tnl-csum-segmentation", "off")
 _NO_CHECKSUMS = ("rx", "off", "tx", "off")
@@ -186,7 +193,8 @@ class Overlay:
         for host, level in zip(self.hosts, MODES[mode], strict=True):
             assert not host.maps.update(dict.fromkeys(host.maps.entries))
             underlay = Underlay(host.index(NIC), ip(host.address), VXLAN_PORT) if self.tunnels else None
-            host.netns.call(host.maps.set_underlay, underlay if level == 3 else None)
+            host.netns.call(host.maps.set_underlay, underlay if level >= 3 else None)
+            host.maps.set_tcp_tracked(level < 4)
             assert not host.maps.update(self.entries(host) if level else {})
 
     def restart(self, mode):

@@ -152,7 +152,9 @@ static __always_inline enum packet_path judge(struct __sk_buff *skb, struct pack
 	const struct settings *now = current_settings();
 
 	/* Conntrack would call an error about an unknown flow invalid. Sampling hides the error from it. */
-	if (error || !now || now->sample_all || needs_sample(packet, final))
+	if (error || !now || now->sample_all)
+		return SAMPLED;
+	if ((packet->protocol == IPPROTO_UDP || now->tcp_epoch) && needs_sample(packet, now->tcp_epoch, final))
 		return SAMPLED;
 	if (now->sample_udp && packet->protocol == IPPROTO_UDP && packet->receiver.remote)
 		return SAMPLED;

@@ -53,6 +53,7 @@ struct settings {
 	struct underlay underlay;
 	__u16 sample_all;	/* show every packet to the bridge's rules, as a trace needs */
 	__u16 sample_udp;	/* the same for UDP to other hosts, where a single sample would overtake its flow */
+	__u32 tcp_epoch;	/* 0 while TCP needs no samples, and a new number each time that it needs them again */
 };
 
 struct {

@@ -30,6 +30,9 @@ class Host:
     def sample_udp(self, on):
         pass
 
+    def set_tcp_tracked(self, tracked):
+        pass
+
     def encapsulates(self):
         return bool(self.entries and self.underlay)
 
