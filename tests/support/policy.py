@@ -62,10 +62,12 @@ class Model:
         return tables
 
     def form(self):
-        """Return the form that the tables need: "none", "ipv4", "dual" or "full"."""
+        """Return the name of the form that the tables need."""
         self.tables.take_changes()
         limits = zip(
-            ("none", "ipv4", "dual"), (set(), *(each.elements for each in self.tables.reduced)), strict=True
+            ("none", "ipv4", "dual", "ipv4 without TCP", "dual without TCP"),
+            (set(), *(each.elements for each in self.tables.reduced)),
+            strict=True,
         )
         return next((name for name, limit in limits if self.tables.wanted().keys() <= limit), "full")
 

@@ -11,8 +11,10 @@ from typing import NamedTuple
 import pytest
 
 from meshd.core.plan import names
+from meshd.core.plan.rulesets import LearnedKeys
 from meshd.features.policy.audit.deniedsets import DENIED_SETS, parse_denied_element
-from meshd.features.policy.enforce.connections import Connections
+from meshd.features.policy.enforce.connections import Connections, pack_port_name
+from meshd.features.policy.enforce.untracked import tcp_entries_of
 from meshd.model import text_mac
 from meshd.system.kernel.namespace import Namespace
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, Model, id_of, ips, port
@@ -190,6 +192,16 @@ class Site(Model):
     def write(self):
         if changes := self.tables.take_changes():
             self.host.call(self.in_kernel.change, changes)
+
+    def set_tracking(self, tracking):
+        """Apply the setting, and prepare the untracked ports as the daemon would."""
+        self.tables.set_tracking(isolated_only=tracking == "isolated")
+        self.write()
+        if ports := {pack_port_name(names.veth(id_)) for id_ in self.tables.scope.untracked}:
+            self.host.call(self.in_kernel.learn, LearnedKeys("unsure", [(each, 3600) for each in ports]))
+            self.host.call(self.in_kernel.unlearn, tcp_entries_of(self.copy, ports))
+            for _ in range(2):
+                self.host.call(self.copy.refresh)
 
     def flush(self):
         """Delete the ruleset, and restore it as the daemon would."""

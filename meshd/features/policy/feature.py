@@ -15,6 +15,7 @@ from meshd.features.base import EditableRecordKind, Feature, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.adoption import AdoptionState
+from meshd.features.hosts.reload import Reloaded
 from meshd.features.policy.audit.otherpolicy import AdditionalPolicy
 from meshd.features.policy.audit.recorder import DeniedFlowRecorder
 from meshd.features.policy.context import PolicyContext
@@ -26,6 +27,7 @@ from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
 from meshd.features.policy.enforce.ledger import EnforcedChangeLedger
 from meshd.features.policy.enforce.tracker import ConnectionTracker
+from meshd.features.policy.enforce.untracked import UntrackedPorts
 from meshd.features.policy.model import records, requests
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.policy.model.servicepeers import compose_owner_labels, policy_service
@@ -230,6 +232,7 @@ class PolicyFeature(Feature):
         table = f"{names.nft_table_name(cluster.settings.vxlan.port)}_{tables.name}"
         copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
         tracker = ConnectionTracker(cluster, tables, copy)
+        untracked = UntrackedPorts(cluster, tables, copy)
         tables.restore = copy.starting
         tables.unadopted = lambda: {
             port: each.network for port, each in self.adoption.waiting.items() if each.network in cluster.kept
@@ -269,7 +272,8 @@ class PolicyFeature(Feature):
                 Kind.ATTACHMENT: attachment_changed,
                 Kind.GRANT: grant_changed,
             },
-            tasks=[enforcer.start, tracker.run, tracker.restore_backlog],
+            on_event={Reloaded: lambda _: untracked.apply_setting()},
+            tasks=[enforcer.start, tracker.run, tracker.restore_backlog, untracked.run],
             jobs=[PeriodicJob(enforcer.run_periodic_maintenance, polls=lambda: self.policies.networks)],
         )
 

@@ -11,7 +11,7 @@ from collections import Counter
 from meshctl.lab.daemon import Manager
 from meshd.system.agent.housekeeping import HOUSEKEEPING_S
 
-OWN_MODULES_MAX = 654
+OWN_MODULES_MAX = 655
 OTHER_MODULES_MAX = 360  # libraries and the standard library; the number varies with Python's version
 NEVER_LOADED = {"asyncio", "httpx", "prometheus_client", "pyroute2", "rich", "ssl"}
 UNUSED_FEATURES = ("meshd.features.clients", "meshd.features.lanaddress")  # only their feature.py is loaded

@@ -72,6 +72,20 @@ def nft_script(table: str) -> str:
     return f"table {where} {{\n{chains}}}\n{commands}" + refusal.TCP_ZONE.replace("$table", table)
 
 
+def skip_tcp_script(table: str) -> str:
+    """Return the nft script that ends the tracking of TCP on bridge ports that are not isolated.
+
+    Its rules apply only while the element needs.ISOLATED_ONLY exists, because a rollback may keep them.
+    """
+    insert = f"insert rule {FAMILY} {table}"
+    skipped = "meta l4proto tcp meta priority & 0:0 @m_tracking"
+    return (
+        f"{insert} m_open_in {skipped} accept\n"
+        f"{insert} m_open_out {skipped} accept\n"
+        f"{insert} m_translated {skipped} iifname != @m_watched meta priority set 0:0 return\n"
+    )
+
+
 def _rewrite_chain(where: str, name: str, insertions: dict[str, str], said: dict[str, str]) -> str:
     """Return the commands that replace a chain's rules with a copy that has the insertions."""
     body = CHAINS[FAMILY].partition(f"chain {name} {{\n")[2].partition("\n\t}")[0]

@@ -91,9 +91,7 @@ def _set_spec(*key: str) -> SetSpec:
 
 def _set_specs() -> dict[str, SetSpec]:
     sets = {
-        "tracking": _set_spec(
-            CLASS
-        ),  # no rule uses it; its elements choose the form of the tables (needs.py)
+        "tracking": _set_spec(CLASS),  # its elements choose the form of the tables (needs.py)
         "watched": _set_spec(PORT),  # the bridge ports of all isolated endpoints
         "macs": _set_spec("ether_addr"),  # the MACs of the endpoints that are isolated and not merely audited
         "totals": _set_spec(CLASS)._replace(learned=True, counted=True, size=16),

@@ -2,6 +2,7 @@
 
 They run on every endpoint's bridge port, isolated or not, because an isolation must know the connections that
 are older than itself. They end in the chains ``request`` and ``reply`` of chains.py, which judge the packet.
+The setting ``firewall.tracking`` can exempt TCP on the ports that are not isolated (enforce/untracked.py).
 Until a host has an isolation, the shorter rules of trackingonly.py fill the same sets.
 amendments.py inserts further rules into these chains.
 Each paragraph below begins with the names of the chains that it describes.
@@ -84,7 +85,7 @@ def _set_specs() -> dict[str, SetSpec]:
     def learned(key: tuple[str, ...], timeout_s: int, size: int) -> SetSpec:
         return SetSpec(FAMILY, key, learned=True, timeout_s=timeout_s, size=size)
 
-    # The bridge ports that are older than the table, and so may have connections that it has not seen.
+    # The bridge ports that may have unknown connections: they are older than the table, or were untracked.
     sets = {"unsure": learned((PORT,), IDLE_S, 0)}
     for v, address in ADDRESSES.items():
         flow = (PORT, address, NUMBER, NUMBER)

@@ -179,8 +179,10 @@ class RulesetTables:
             firewall.extension = ruleset.extension(firewall.table)
             self._must_compare = True
         needed = {script for script, needs in ruleset.additions.items() if any(map(needs, new))}
-        if not reduced and needed - self._additions:
+        if needed - self._additions:
             self._additions |= needed
+            firewall.addition = ""
+        if self._additions and not (reduced or firewall.addition):
             scripts = (each(firewall.table) for each in ruleset.additions if each in self._additions)
             firewall.addition = "".join(scripts)
             self._must_compare = True
