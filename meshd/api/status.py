@@ -100,7 +100,8 @@ class StatusShape(msgspec.Struct, frozen=True):
 
     Hosts with the same ``digest`` have the same state. ``health`` lists one-line warnings for the operator.
     ``encryption`` is the WireGuard implementation in use, "kernel" or "wireguard-go", and is empty if this
-    host is on no encrypted network. ``unhealthy`` and ``crashed`` cover the whole cluster.
+    host is on no encrypted network. ``unhealthy`` and ``crashed`` cover the whole cluster. ``tracking`` is
+    the value of the setting ``firewall.tracking`` that is in use.
     """
 
     ready: bool
@@ -120,6 +121,7 @@ class StatusShape(msgspec.Struct, frozen=True):
     services: int
     network_policy: NetworkPolicyShape
     acceleration: AccelerationShape
+    tracking: str
     unhealthy: list[UnhealthyShape]
     crashed: list[CrashedShape]
 
@@ -159,6 +161,7 @@ def status(
         services=len(service_table),
         network_policy=network_policy(pod_enforcer),
         acceleration=accelerator.status(),
+        tracking=cluster.settings.firewall.tracking,
         unhealthy=unhealthy_containers(cluster),
         crashed=[
             CrashedShape(each.name, host, each.reason, each.is_loop)

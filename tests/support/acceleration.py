@@ -1,6 +1,7 @@
 """Acceleration in a lab: the setting, and which path packets take."""
 
 import re
+from contextlib import ExitStack, contextmanager
 
 from meshctl.client import Client
 from meshctl.lab.host import START_S, wait_for
@@ -27,6 +28,23 @@ def accelerate(host, *, on=True):
         return now["active"] if on else not now["enabled"]
 
     wait_for(f"acceleration on {host.name} is {'active' if on else 'off'}", START_S, done)
+
+
+@contextmanager
+def tracking(value, *hosts):
+    """Change the setting firewall.tracking for a while."""
+
+    def change(host, wanted):
+        host.configure(firewall={"tracking": wanted})
+        host.json("reload")
+        host.wait_in_sync()
+
+    with ExitStack() as stack:
+        for host in hosts:
+            if (before := host.status()["tracking"]) != value:
+                stack.callback(change, host, before)
+                change(host, value)
+        yield
 
 
 def packets(host):

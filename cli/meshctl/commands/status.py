@@ -13,6 +13,7 @@ from meshctl.output import Invocation, forget_host_command_line
 from meshctl.table import abbreviate_names, coloured_state, format_quantity, format_value, key_value_lines
 
 DRIFT = ("missing", "stale")
+LIMITED_TRACKING = "TCP is tracked only for isolated and audited endpoints"
 DRAINING = "accepts no new endpoints until you run meshctl undrain"
 SHOWN = 5  # maximum number of hosts named in one line
 
@@ -167,6 +168,7 @@ def _detail_lines(found: dict[str, Any]) -> list[str]:
             ),
             *([("NetworkPolicy", _policy_age_text(policy))] if policy.get("enforcing") else []),
             *(("acceleration", line) for line in _acceleration_lines(found.get("acceleration") or {})),
+            *([("tracking", LIMITED_TRACKING)] if found.get("tracking") == "isolated" else []),
             ("loop", _loop_lag_text(found.get("loop") or {})),
             *(("checksums", _offload_text(device)) for device in found.get("offload") or []),
             ("primary key", (found.get("keys") or {}).get("primary")),

@@ -19,17 +19,19 @@ STATEFUL = AlarmKind("acceleration-firewall", check="acceleration")
 _CLIENT_PORT = 40_001  # an arbitrary ephemeral port
 _HOOKS = ("prerouting", "forward")
 _LATER = "once they return to the ordinary path"
-# The segments that only acceleration causes: hooks, conntrack's state, flag beside ACK, and the consequence.
+# The packets that only acceleration causes: hooks, conntrack's state, TCP's flag beside ACK (none for UDP),
+# and the consequence.
+_TCP_SAMPLE = (_HOOKS, "untracked", "syn", "untracked replies, so accelerated connections fail")
+_UDP_SAMPLE = (_HOOKS, "untracked", "", "untracked replies, so accelerated UDP flows lose packets")
 # rules.ConnectionCloseRules keeps invalid segments from the forward chains.
-_SEGMENTS = (
-    (_HOOKS, "untracked", "syn", "untracked replies, so accelerated connections fail"),
+_RETURNING = (
     (_HOOKS, "new", "ack", f"new connections without a SYN, so accelerated ones hang {_LATER}"),
     (("prerouting",), "invalid", "fin", f"invalid packets, so accelerated connections cannot close {_LATER}"),
 )
 
 
 def conflicting_rule_alarm(
-    firewalls: foreign.ForeignTablesSnapshot, bridges: Mapping[str, Sequence[bytes]]
+    firewalls: foreign.ForeignTablesSnapshot, bridges: Mapping[str, Sequence[bytes]], *, samples_tcp: bool
 ) -> Alarm | None:
     """Return an alarm about the first such rule. ``bridges`` has one endpoint's addresses for each bridge.
 
@@ -41,22 +43,24 @@ def conflicting_rule_alarm(
         for ip in ips
         if brnetfilter.filters_all_bridges(ip_address(ip).version)
     ]
-    if not replies or (summary := next(_describe_conflicting_rules(firewalls, replies), None)) is None:
+    conflicts = _describe_conflicting_rules(firewalls, replies, samples_tcp=samples_tcp)
+    if not replies or (summary := next(conflicts, None)) is None:
         return None
     exempt = f"exempt the packets between meshd's containers (interfaces {names.BRIDGE}*) from it"
     return STATEFUL(summary, f"{exempt} and restrict them with `meshctl policy`, or turn acceleration off")
 
 
 def _describe_conflicting_rules(
-    firewalls: foreign.ForeignTablesSnapshot, replies: Sequence[RequiredTraffic]
+    firewalls: foreign.ForeignTablesSnapshot, replies: Sequence[RequiredTraffic], *, samples_tcp: bool
 ) -> Iterator[str]:
-    for hooks, state, flag, consequence in _SEGMENTS:
-        flags = {"tcp flags": TCP_FLAGS["ack"] | TCP_FLAGS[flag]}
-        segments = [
-            reply._replace(hook=hook, state=state, other_fields=flags)
+    sample = _TCP_SAMPLE if samples_tcp else _UDP_SAMPLE
+    for hooks, state, flag, consequence in (sample, *_RETURNING):
+        flags = {"tcp flags": TCP_FLAGS["ack"] | TCP_FLAGS[flag]} if flag else {}
+        packets = [
+            reply._replace(hook=hook, protocol="tcp" if flag else "udp", state=state, other_fields=flags)
             for hook, reply in product(hooks, replies)
         ]
-        for blocker in checker.find_blocking_chains(firewalls, segments):
+        for blocker in checker.find_blocking_chains(firewalls, packets):
             if _blocks_without_acceleration(blocker):
                 continue
             if rule := blocker.rule:

@@ -149,13 +149,16 @@ class Session:
         """Return a conflict that two checks in a row find. At the first, meshd may yet open that chain."""
         others = self._cluster.kernel.openings.firewalls()
         (inputs, before) = self._examined
+        samples_tcp = self._cluster.settings.firewall.tracking == "all"
         now = (
             others.generation,
             bridges,
+            samples_tcp,
             brnetfilter.filters_all_bridges(4),
             brnetfilter.filters_all_bridges(6),
         )
-        self._examined = (now, before if now == inputs else firewalls.conflicting_rule_alarm(others, bridges))
+        if now != inputs:
+            self._examined = (now, firewalls.conflicting_rule_alarm(others, bridges, samples_tcp=samples_tcp))
         return before and self._examined[1]
 
     def _update_alarm(self) -> None:

@@ -15,7 +15,19 @@ import pytest
 
 from tests.kernel import handmade
 from tests.kernel.acceleration import crafted
-from tests.kernel.acceleration.crafted import ACK, ETH_BYTES, IP_BYTES, PSH, TCP, UDP, Frame, Tap
+from tests.kernel.acceleration.crafted import (
+    ACK,
+    ETH_BYTES,
+    FIN,
+    IP_BYTES,
+    PSH,
+    RST,
+    SYN,
+    TCP,
+    UDP,
+    Frame,
+    Tap,
+)
 from tests.kernel.acceleration.overlay import (
     FAST,
     MODES,
@@ -57,11 +69,12 @@ def compare(overlay, scenario):
     """Check that a scenario returns the same in all modes. Return that, and the counts of the mode "on"."""
     overlay.restart("off")
     expected = scenario()
+    counts = {}
     for mode in [*MODES][1:]:
         overlay.restart(mode)
-        with overlay.counting() as counted:
+        with overlay.counting() as counts[mode]:
             assert scenario() == expected, mode
-    return expected, counted
+    return expected, counts["on"]
 
 
 def assert_accelerated(overlay, counted):
@@ -93,7 +106,7 @@ def frames_at(tap):
 def compare_cases(overlay, sender, receiver, version, cases, host, fast_paths):
     """Send each case's frames in all modes. Return the frames and the datagrams that arrive, by case.
 
-    ``fast_paths`` are the counters of ``host`` that exactly the fast cases must raise."""
+    ``fast_paths`` are the counters of ``host`` that exactly the fast cases must raise in the last mode."""
     fast = set()
 
     def scenario():
@@ -133,7 +146,7 @@ def container_cases(overlay, receiver, version):
     def udp(size=100, *, macs=macs, ips=ips, source=None, **state):
         return crafted.build(macs, ips, UDP, handmade.udp(source or next(ports), PORT, DATA[:size]), **state)
 
-    def tcp(size, flags=ACK, **state):
+    def tcp(size, flags=ACK, *, macs=macs, ips=ips, **state):
         return crafted.build(
             macs, ips, TCP, crafted.tcp(next(ports), SILENT_PORT, DATA[:size], flags=flags), **state
         )
@@ -166,6 +179,10 @@ def container_cases(overlay, receiver, version):
             [crafted.with_ipv4(udp(), 8, b"\1") if version == 4 else udp().patched(21, b"\1")], True, True
         ),
     }
+    fast |= {
+        f"TCP with the flags {flags:#x}": Case([tcp(0, flags)], True, False)
+        for flags in (SYN, SYN | ACK, FIN | ACK, RST, SYN | FIN)
+    }
     unknown = ip("10.77.0.99" if version == 4 else "fd77::99")
     dhcp = 67 if version == 4 else 547
     slow = {
@@ -182,6 +199,14 @@ def container_cases(overlay, receiver, version):
         "another container's MAC": Case([udp(macs=(other.mac, macs[1]))], False, False),
         "another container's MAC and address": Case(
             [udp(macs=(other.mac, macs[1]), ips=(other.ip[version], ips[1]))], False, False
+        ),
+        "forged SYNs": Case(
+            [
+                tcp(0, SYN, macs=(mac, macs[1]), ips=(source, ips[1]))
+                for mac, source in itertools.product((macs[0], other.mac), (unknown, other.ip[version]))
+            ],
+            False,
+            False,
         ),
         "the receiver's address at another MAC": Case([udp(macs=(macs[0], other.mac))], False, False),
         "the sender's own address and MAC": Case(
@@ -224,6 +249,7 @@ def test_frames_from_a_container(overlay, version, to):
     assert len(seen["TCP of 1"][0]) == REPEATS
     with promise("a forged or invalid packet is dropped"):
         assert not seen["another container's MAC and address"][0]
+        assert not seen["forged SYNs"][0]
 
 
 def underlay_cases(overlay, version):
@@ -240,6 +266,13 @@ def underlay_cases(overlay, version):
         )
         return crafted.build((source.mac, server.mac), ends, UDP, datagram, offloaded=False)
 
+    def syn():
+        ends, segment = (
+            (client.ip[version], server.ip[version]),
+            crafted.tcp(next(ports), SILENT_PORT, b"", flags=SYN),
+        )
+        return crafted.build((client.mac, server.mac), ends, TCP, segment, offloaded=False)
+
     def wrapped(frame=None, *, vni=VNI, header=None, vteps=vteps, macs=macs, port=VXLAN_PORT):
         payload = handmade.vxlan(vni, (frame or inner()).data)
         payload = crafted.patch(payload, 0, header) if header else payload
@@ -254,6 +287,9 @@ def underlay_cases(overlay, version):
     return {
         "a plain packet": Case([wrapped()], True, True),
         "a short packet": Case([wrapped(inner(1))], True, True),
+        "a SYN": Case([wrapped(syn())], True, False),
+        "a SYN with another VNI": Case([wrapped(syn(), vni=VNI + 1)], False, False),
+        "a stranger's SYN": Case([wrapped(syn(), vteps=(ip("192.0.2.99"), vteps[1]))], False, False),
         "ECN in both headers": Case([marked(2, 2)], True, True),
         # Without acceleration the host drops the damaged packet, and with it the container's kernel does.
         "a damaged payload": Case(

@@ -103,7 +103,9 @@ def translated_address(overlay, version):
 
 @both_families
 @both_protocols
-def test_replies_to_another_programs_dnat_are_translated(overlay, version, kind):
+@pytest.mark.parametrize("mode", ["on", "unsampled"])
+def test_replies_to_another_programs_dnat_are_translated(overlay, version, kind, mode):
+    overlay.switch(mode)
     with (
         translated_address(overlay, version) as called,
         overlay.connection(version, kind, called=called) as ends,
@@ -143,7 +145,7 @@ def test_a_connection_survives_switching_behind_a_stateful_firewall(overlay, ver
         overlay.connection(version, SOCK_STREAM) as ends,
     ):
         for change, mode in itertools.product(
-            (overlay.restart, overlay.switch), ("on", "off", "first host", "on")
+            (overlay.restart, overlay.switch), ("on", "off", "first host", "unsampled", "off", "on")
         ):
             change(mode)
             talk(*ends, size=200_000)
@@ -215,6 +217,61 @@ def test_sampling_everything_leaves_a_flow_untracked(overlay):
             for host in overlay.hosts:
                 host.maps.sample_all(False)
         assert fast(count_talk(overlay, ends)) == 20
+
+
+def short_connection(overlay, version, **options):
+    """Open and use a connection, and end it with a FIN and a reset."""
+    with overlay.connection(version, SOCK_STREAM, source_port=SOURCE_PORT, **options) as (client, server):
+        talk(client, server, rounds=1)
+        client.shutdown(socket.SHUT_WR)
+        assert server.recv(1) == b""
+    overlay.settle()
+
+
+@both_families
+@pytest.mark.parametrize("to", ["server", "neighbour"])
+def test_no_segment_of_an_unsampled_connection_crosses_the_bridge(overlay, version, to):
+    overlay.switch("unsampled")
+    tcp = "meta l4proto tcp"
+    with counting_on_the_bridge(overlay.first, tcp), counting_on_the_bridge(overlay.second, tcp):
+        short_connection(overlay, version, to=getattr(overlay, to))
+        assert [bridged(host) for host in overlay.hosts] == [0, 0]
+    assert not any(host.tracks(SOURCE_PORT) for host in overlay.hosts)
+
+
+def test_udp_and_traces_keep_their_samples_while_tcp_is_unsampled(overlay):
+    overlay.switch("unsampled")
+    with overlay.counting(overlay.first) as counted, overlay.connection(4, SOCK_DGRAM) as ends:
+        talk(*ends)
+    assert counted["sampled"] == 2
+    with overlay.connection(4, SOCK_STREAM) as ends, contextlib.ExitStack() as stack:
+        overlay.first.maps.sample_all(True)
+        stack.callback(overlay.first.maps.sample_all, False)
+        assert count_talk(overlay, ends, overlay.first)["sampled"] >= 10
+
+
+@pytest.mark.parametrize(("switches", "expected"), [([False, True], 1), ([True], 0)])
+def test_earlier_samples_are_forgotten_only_if_tcp_was_unsampled_meanwhile(overlay, switches, expected):
+    with overlay.connection(4, SOCK_STREAM) as ends:
+        talk(*ends)
+        for tracked in switches:
+            overlay.second.maps.set_tcp_tracked(tracked)
+        with counting_on_the_bridge(overlay.second, f"tcp dport {PORT} tcp flags == psh | ack"):
+            talk(*ends)
+            assert bridged(overlay.second) == expected
+
+
+@both_families
+@pytest.mark.parametrize("earlier", ["off", "first host", "second host"])
+def test_an_unsampled_connection_can_reuse_the_ports_of_a_stale_conntrack_entry(overlay, version, earlier):
+    with overlay.first.chain(STATEFUL), overlay.second.chain(STATEFUL):
+        overlay.switch(earlier)
+        short_connection(overlay, version)
+        overlay.switch("unsampled")
+        with overlay.counting() as counted:
+            short_connection(overlay, version)
+    assert counted["tracked"] >= 6
+    assert bool(fast(counted)) == (earlier != "off")
 
 
 def test_only_the_local_flows_of_an_endpoint_with_published_ports_are_tracked(overlay):

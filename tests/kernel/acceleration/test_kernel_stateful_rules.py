@@ -18,6 +18,12 @@ def nft(body):
     return f"nft 'table inet own {{ chain c {{ type filter hook forward priority 0; {body}; }}; }}'"
 
 
+def examine(netns, *, br_netfilter=1, samples_tcp=True):
+    sysctl(netns, "bridge/bridge-nf-call-iptables", br_netfilter)
+    others, bridges = foreign.ForeignTablesSnapshot(OwnEvents(), 1), {"mo1": [ip("10.7.0.2")]}
+    return netns.call(lambda: firewalls.conflicting_rule_alarm(others, bridges, samples_tcp=samples_tcp))
+
+
 @pytest.mark.parametrize(
     ("command", "reported"),
     [
@@ -37,18 +43,25 @@ def nft(body):
     ],
 )
 def test_a_rule_is_reported_if_only_accelerated_connections_meet_it(netns, command, reported):
-    def examine(*, br_netfilter):
-        sysctl(netns, "bridge/bridge-nf-call-iptables", br_netfilter)
-        return netns.call(
-            firewalls.conflicting_rule_alarm,
-            foreign.ForeignTablesSnapshot(OwnEvents(), 1),
-            {"mo1": [ip("10.7.0.2")]},
-        )
-
     netns.run("sh", "-c", command)
-    alarm = examine(br_netfilter=1)
+    alarm = examine(netns, br_netfilter=1)
     assert reported in alarm.summary if reported else alarm is None
-    assert examine(br_netfilter=0) is None
+    assert examine(netns, br_netfilter=0) is None
+
+
+@pytest.mark.parametrize(
+    ("rules", "reported"),
+    [
+        ('ct state established accept; tcp dport 80 accept; iifname "mo*" drop', "UDP flows lose packets"),
+        ("ct state established accept; meta l4proto tcp ct state untracked drop", ""),
+        ("ct state new tcp flags != syn drop", "without a SYN"),
+        ('iifname "mo*" drop', ""),
+    ],
+)
+def test_without_samples_of_tcp_a_rule_for_untracked_packets_harms_only_udp(netns, rules, reported):
+    netns.run("sh", "-c", nft(rules))
+    alarm = examine(netns, samples_tcp=False)
+    assert reported in alarm.summary if reported else alarm is None
 
 
 def test_the_table_for_closes_loads_from_a_saved_ruleset(netns, make_netns):

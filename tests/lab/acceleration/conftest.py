@@ -4,7 +4,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tests.support.acceleration import accelerate
+from tests.support.acceleration import accelerate, tracking
 from tests.support.lab_services import BR_NETFILTER, set_br_netfilter
 from tests.support.sockets import Server
 
@@ -18,6 +18,13 @@ def hosts(lab2):
         if not host.status()["acceleration"]["active"]:
             accelerate(host)
     return lab2.hosts
+
+
+@pytest.fixture
+def all_tracked(hosts):
+    """The default of firewall.tracking, whatever MESHD_TRACKING says."""
+    with tracking("all", *hosts):
+        yield
 
 
 @pytest.fixture

@@ -96,6 +96,7 @@ def test_connections_are_accelerated_and_survive_turning_it_off_and_on(hosts, we
 
 
 @pytest.mark.guest
+@pytest.mark.usefixtures("all_tracked")
 def test_an_isolation_knows_who_opened_the_accelerated_connections(hosts, overlay, web_and_db, stack):
     (one, two), (web, db) = hosts, web_and_db
     allowed = [opened(stack, web, db, 5432, kind) for kind in PROTOCOLS]
@@ -235,6 +236,7 @@ def test_routing_by_firewall_mark_applies_to_open_connections(hosts, web_and_db,
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("all_tracked")
 def test_a_forward_rule_stops_handshakes_but_not_open_flows(hosts, web_and_db, stack):
     """This is what docs/guides/acceleration.md says about the host's firewall."""
     if not BR_NETFILTER.exists():

@@ -87,6 +87,7 @@ def test_the_table_for_closes_lasts_as_long_as_the_accelerated_endpoints(hosts, 
 @needs_br_netfilter
 @pytest.mark.long
 @pytest.mark.remedy("acceleration-firewall")
+@pytest.mark.usefixtures("all_tracked")
 def test_status_names_a_rule_that_drops_untracked_replies(hosts, web_and_db, stack):
     two, (web, db) = hosts[1], web_and_db
     add_firewall(stack, two, 'ct state established accept; tcp dport 8000 accept; iifname "mo*" drop')
