@@ -17,10 +17,10 @@ def aggregate_rows(rows: Iterable[HostFlowRow], *, expand: bool) -> list[HostFlo
     for row in rows:
         flow = row.flow
         ends = _grouping_key(flow.source, expand), _grouping_key(flow.destination, expand)
-        key = flow.network, ends, flow.port, flow.via, row.masqueraded, bool(row.reached_as)
+        key = flow.network, ends, flow.port, flow.via, row.masqueraded, bool(row.reached_as), row.caller
         if before := found.get(key):
-            found[key] = HostFlowRow(
-                _add_flow_totals(before.flow, flow), row.masqueraded, before.reached_as | row.reached_as
+            found[key] = replace(
+                row, flow=_add_flow_totals(before.flow, flow), reached_as=before.reached_as | row.reached_as
             )
         else:
             found[key] = row

@@ -12,7 +12,7 @@ from meshd.features.networks import networks
 from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.model import records, requests, rulehistory, spelling
-from meshd.features.policy.model.order import Step
+from meshd.features.policy.model.order import State, Step
 from meshd.features.policy.model.records import Entry, PoliciesByNetwork
 from meshd.model import Isolation, Item, NetworkId
 from meshd.system.agent.cluster import Cluster
@@ -63,7 +63,11 @@ class Editor:
             if new:
                 await enforceable.check_isolation_enforceable(self._cluster, item.id, facts)
             added = tuple(wanted) if self._cluster.may_miss_edits else new
+            before = State(policy.isolations).policy()
             warnings = await self._take(item, Step(add=added), Step(remove=replaced))
+            if new and not audit:
+                after = self._policies.of(item.id)
+                warnings += await enforceable.reset_warnings(self._cluster, item.id, before, after)
         return EditResult(wanted, bool(new or replaced), warnings)
 
     async def allow(

@@ -35,7 +35,7 @@ from meshd.features.policy.nftables.kubeproxy import KubeProxyRuleset
 from meshd.features.policy.twins import TwinNetworkMerger
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model.spec import settings_of
-from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
+from meshd.model import Endpoint, EndpointId, Grant, Isolation, Kind, NetworkId, Rule, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.hooks import Hooks, PeriodicJob
@@ -87,9 +87,10 @@ class PolicyFeature(Feature):
         self.policies = policies = PoliciesByNetwork()
         services = service_ctx.service_table
         publishing = self.data_plane.balancer.publishing
-        self.policy_ctx = PolicyContext(cluster, policies, services, resolver, other, publishing)
         self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
+        scope = self.enforcer.tables.scope
+        self.policy_ctx = PolicyContext(cluster, policies, services, resolver, other, publishing, scope)
         self.domain_rules = DomainRuleEnforcer(cluster, resolver, static_names, policies)
         self.recorder = DeniedFlowRecorder(self.policy_ctx, self.enforcer, self.domain_rules)
         self.kube_proxy = KubeProxyRuleset(cluster.me, policies, cluster.networks, cluster.endpoints)
@@ -181,6 +182,9 @@ class PolicyFeature(Feature):
             elif isinstance(gone := change.former, Service):
                 policies.put_service(gone.network, gone.name, None)
 
+        async def incomplete(network: NetworkId) -> set[EndpointId]:
+            return self.policy_ctx.scope.incomplete.intersection(cluster.endpoints.at(network, cluster.me))
+
         async def programmed() -> str:
             await self.data_plane.settled()
             await cluster.reconciler.settled()
@@ -210,6 +214,7 @@ class PolicyFeature(Feature):
                     partial(propagation.confirm_policy_change, cluster, programmed)
                 ),
                 enforceable.QUERY.make_handler(partial(enforceable.local_forwarding_endpoints, cluster)),
+                enforceable.UNTRACKED_QUERY.make_handler(incomplete),
                 DeferredHandlers(("kube-proxy-forwarding", "policy-denied"), self._diagnosis_handlers),
             ],
         )

@@ -72,7 +72,8 @@ class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
 class PolicyChange(msgspec.Struct, frozen=True):
     """The rules or isolations that a request added, or that already existed.
 
-    ``warnings`` name hosts where they may not be in force. ``notes`` name selectors that match nothing.
+    ``warnings`` name hosts where they may not be in force, or may reset allowed connections.
+    ``notes`` name selectors that match nothing.
     """
 
     entries: list[PolicyEntry]

@@ -268,3 +268,105 @@ def test_follow_shows_new_connections_also_after_a_restart(lab2, site, overlay, 
     hold(1, app.ns, web.v4, 8000)
     one.start()
     assert next(filter(None, updates)) == ["app > web 8000/tcp open=1"]
+
+
+def set_tracking(value, *hosts):
+    for host in hosts:
+        host.configure(firewall={"tracking": value})
+        file = host.dir / "etc" / "meshd.toml"  # earlier releases refuse the key
+        file.write_text(file.read_text().replace('tracking = "all"', ""))
+        host.json("reload")
+        host.wait_in_sync()
+
+
+@pytest.mark.long
+def test_commands_say_what_hosts_did_not_track_and_their_advice_avoids_a_reset(
+    lab2, site, overlay, attach, stack
+):
+    one, two = lab2.hosts
+    cause = 'warning: firewall.tracking is or was "isolated" on'
+    stack.callback(set_tracking, "all", one, two)
+    set_tracking("isolated", one, two)
+    web, app = site.backend(two, overlay, "--name", "web"), attach(one, overlay, "--name", "app")
+    older = stack.enter_context(connect(app.ns, web.v4, 8000))
+    exchange(older)
+    assert f"{cause} host1, host2: TCP" in one.meshctl("flows").stderr
+    assert (listed(one), len(one.get("flows")["warnings"])) == (set(), 1)
+
+    isolate = "policy", "isolate", overlay, "--select", "name:web", "--ingress", "--egress"
+    assert one.meshctl(*isolate, "--audit").stderr == ""
+    exchange(older)
+    suggested = one.meshctl("policy", "denied", "--suggest")
+    assert f"{cause} host2: the direction" in suggested.stderr
+    (command,) = suggested.stdout.splitlines()
+    one.json(*command.split()[1:])
+    newer = stack.enter_context(connect(app.ns, web.v4, 8000))
+    exchange(newer)
+    assert listed(one) == {"app > web 8000/tcp open=1"}
+
+    enforced = one.meshctl(*isolate)
+    assert enforced.returncode == 0
+    assert f"{cause} host2: the isolation on {overlay} resets" in enforced.stderr
+    exchange(newer)
+    with pytest.raises(ConnectionResetError):
+        exchange(older)
+
+    set_tracking("all", one, two)
+    assert f"{cause} host1, host2: TCP" in one.meshctl("flows").stderr
+
+
+@pytest.mark.long
+@br_netfilter
+def test_untracked_callers_count_once_at_an_isolated_callee(
+    lab2, site, overlay, attach, stack, hold, netfilter
+):
+    one, two = lab2.hosts
+    set_br_netfilter(lab2, netfilter)
+    stack.callback(set_tracking, "all", one, two)
+    set_tracking("isolated", one, two)
+    one.json("policy", "allow", overlay, "--from", "*", "--to", "*")
+    one.json("policy", "isolate", overlay, "--select", "app=web")
+    web = site.backend(two, overlay, "--name", "w", "--publish", "8001:8000")
+    far, near = attach(one, overlay, "--name", "far"), attach(two, overlay, "--name", "near")
+    address = site.create(overlay)["ips"][0]
+    for caller in (far, near, web):
+        hold(2, caller.ns, address, 80)
+        hold(4, caller.ns, wires.address(2, 4), 8001)
+    assert ask(far.ns, web.v6, 8000)[0] == "w"
+    local = ["near > w 8000/tcp open=6"]
+    if not netfilter:  # the host masquerades calls to its published port
+        local = ["near > w 8000/tcp open=2", "host2 > w 8000/tcp open=4"]
+    assert listed(one) == {
+        "far > w 8000/tcp open=2 closed=1",
+        "host1 > w 8000/tcp open=4",
+        *local,
+        "w > web 80/tcp open=2",
+        "w > w 8000/tcp host2:8001 open=4",
+    }
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["5d646a5f", "191f6897"])
+def test_an_earlier_release_works_beside_a_host_with_untracked_endpoints(
+    lab2, site, overlay, attach, stack, hold, release
+):
+    one, two = lab2.hosts
+    stack.callback(set_tracking, "all", one)
+    set_tracking("isolated", one)
+    web, app = site.backend(one, overlay, "--name", "web"), attach(two, overlay, "--name", "app")
+    two.stop()
+    try:
+        two.start(stack.enter_context(released_package(lab2, release)))
+        for host in lab2.hosts:
+            host.wait_alive(2)
+        assert one.json("policy", "isolate", overlay, "--select", "name:app")["warnings"] == []
+        one.json("policy", "isolate", overlay, "--select", "name:web", "--audit")
+        hold(1, app.ns, web.v4, 8000)
+        assert len(two.json("policy", "denied")) == 1
+        if release != "5d646a5f":  # which has no flows
+            for host in lab2.hosts:
+                assert listed(host) == {"app > web 8000/tcp open=1 audit"}
+                assert host.meshctl("flows").stderr.count('"isolated" on host1:') == 1
+    finally:
+        two.stop()
+        two.start()

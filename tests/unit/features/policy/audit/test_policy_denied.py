@@ -161,7 +161,7 @@ async def test_the_suggested_rules_allow_the_audited_flows_and_no_others(site, s
             await site.end(each)
     await site.take_suggestions()
     assert {flow for flow in everything if site.passes(*ends(flow, rng.choice), flow[2])} == audited
-    assert await site.denied() == {"flows": [], "warnings": []}
+    assert await site.denied() == {"flows": [], "warnings": [], "guessed": False}
 
 
 async def test_a_flow_keeps_its_labels_and_times_when_its_address_passes_to_another_endpoint(site):
