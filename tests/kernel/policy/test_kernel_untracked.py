@@ -13,7 +13,6 @@ def ports_with_entries(site, *kinds):
     return {each["val"]["concat"][0] for each in entries(site.host, *sets_of(*kinds))}
 
 
-@pytest.mark.guest
 @FORMS
 def test_only_tcp_of_endpoints_without_isolation_or_audit_is_untracked(site, full):
     site.set_tracking("isolated")
@@ -30,7 +29,6 @@ def test_only_tcp_of_endpoints_without_isolation_or_audit_is_untracked(site, ful
     assert site.host.call(site.in_kernel.findings, None) == ([], [])
 
 
-@pytest.mark.guest
 def test_first_isolation_resets_older_connections_unless_they_are_allowed_either_way(site):
     site.set_tracking("isolated")
     allowed, *others = (site.call(flow(*ends)) for ends in ((2, 3), (4, 3), (4, 3), (3, 4), (3, 4)))

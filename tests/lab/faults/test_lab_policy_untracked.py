@@ -72,6 +72,7 @@ def assert_reset(*connections):
         assert caught.type is ConnectionResetError, f"{each} hangs"
 
 
+@pytest.mark.guest
 def test_reloads_drop_no_connection_and_an_isolation_resets_only_the_untracked(
     lab2, host, overlay, serving, call
 ):
