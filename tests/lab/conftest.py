@@ -41,6 +41,7 @@ def _slower_polling() -> Iterator[None]:
 def _settings_from_environment() -> Iterator[None]:
     """Apply MESHD_ACCELERATE=1 and MESHD_TRACKING=isolated to every lab."""
     write_config = Lab._write_config
+    begin = Host.begin
 
     def configured(lab: Lab, host: Host, *command: str) -> object:
         written = write_config(lab, host, *command)
@@ -50,8 +51,17 @@ def _settings_from_environment() -> Iterator[None]:
             host.configure(firewall={"tracking": tracking})
         return written
 
+    def begin_any_release(host: Host, package=None, manager=None) -> None:
+        """Hide the setting from an earlier release, which would refuse it."""
+        config = host.dir / "etc" / "meshd.toml"
+        old, new = ("\ntracking", "\n#tracking") if package else ("\n#tracking", "\ntracking")
+        config.write_text(config.read_text().replace(old, new))
+        begin(host, package, manager)
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Lab, "_write_config", configured)
+        if os.environ.get("MESHD_TRACKING"):
+            patch.setattr(Host, "begin", begin_any_release)
         yield
 
 

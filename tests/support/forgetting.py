@@ -1,6 +1,7 @@
 """Makes a host forget its TCP connections, and checks what becomes of them."""
 
 import json
+import os
 import socket
 import struct
 
@@ -10,6 +11,8 @@ from tests.support.policy_bridge import LIMIT_S, waiting
 from tests.support.safety import promise
 
 TABLE = "bridge meshd_policy"
+TRACKS_ALL = os.environ.get("MESHD_TRACKING") != "isolated"
+NEEDS_ALL_TRACKED = pytest.mark.skipif(not TRACKS_ALL, reason='needs firewall.tracking = "all"')
 
 
 def sets_of(*kinds):

@@ -10,7 +10,15 @@ from meshctl.lab.host import wait_for
 from meshd.features.policy.nftables.tracking import FLOW_S
 from tests.lab.labtools import PREVIOUS, released_package
 from tests.support.advice import NOTICED_S
-from tests.support.forgetting import TABLE, abort, assert_senders_are_reset, entries, forget, sets_of
+from tests.support.forgetting import (
+    NEEDS_ALL_TRACKED,
+    TABLE,
+    abort,
+    assert_senders_are_reset,
+    entries,
+    forget,
+    sets_of,
+)
 from tests.support.lab_services import set_br_netfilter, site_in
 from tests.support.safety import promise
 from tests.support.sockets import (
@@ -25,7 +33,9 @@ from tests.support.sockets import (
 
 pytestmark = pytest.mark.long
 BR_NETFILTER = pytest.mark.parametrize("br_netfilter", [False, True], ids=["plain", "br_netfilter"])
-ISOLATED = pytest.mark.parametrize("isolated", [False, True], ids=["no policy", "policy"])
+ISOLATED = pytest.mark.parametrize(
+    "isolated", [pytest.param(False, marks=NEEDS_ALL_TRACKED), True], ids=["no policy", "policy"]
+)
 
 
 def table(host):
