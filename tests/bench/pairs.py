@@ -171,8 +171,8 @@ def set_netfilter(lab: Lab, *, on: bool) -> bool:
 
 
 def netfilter_modes(*labs: Lab) -> Iterator[str]:
-    """Yield "off" and, if the kernel has br_netfilter, "on", with the labs set accordingly."""
-    for on in (False, True):
+    """Yield "on" if the kernel has br_netfilter, and then "off", with the labs set accordingly."""
+    for on in (True, False):
         available = [set_netfilter(lab, on=on) for lab in labs]
         if all(available) or not on:
             yield "on" if on else "off"
