@@ -101,8 +101,18 @@ class Swarm(DockerNetwork):
 class Meshd(DockerNetwork):
     """An overlay of meshd, whose daemons keep running."""
 
-    def __init__(self, stack: ExitStack, folder: Path, *, accelerated: bool) -> None:
-        super().__init__("meshd, accelerated" if accelerated else "meshd", stack, folder, meshd=True)
+    def __init__(self, stack: ExitStack, folder: Path, *, accelerated: bool, tracking: str) -> None:
+        name = "meshd"
+        if accelerated:
+            name += ", accelerated"
+        if tracking != "all":
+            name += ", less tracking"
+        super().__init__(name, stack, folder, meshd=True)
+        self.accelerated = accelerated
+        self.tracking = tracking
+        for host in self.lab.hosts:
+            host.configure(firewall={"tracking": tracking})
+            host.json("reload")
         self.start_engines(stack)
         first, second = self.engines
         first.host.json("network", "create", "blue")

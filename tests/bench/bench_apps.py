@@ -4,6 +4,7 @@
 
 Prints the Markdown tables of docs/reference/performance.md, which also explains the method. Progress goes to
 stderr. Fails if a request fails, or if a host with acceleration does not accelerate open connections.
+With ``tracking = "isolated"`` ("less tracking"), it must also accelerate short ones.
 """
 
 import argparse
@@ -25,6 +26,7 @@ from meshctl.namespaces.process import signals_raised
 
 PROGRAMS = ("nginx", "wrk", "redis-server", "redis-benchmark", "dockerd")
 MODES = {"on": True, "off": False}  # of br_netfilter
+SHORT_CONNECTION_PACKETS = 7  # at least: the handshake, the request, the answer with a FIN, a FIN and its ACK
 
 
 class Cost(NamedTuple):
@@ -55,29 +57,37 @@ def measure(networks: Sequence[Network], load: Load, rounds: int) -> Costs:
         return costs
 
 
-def measure_table(
-    networks: Sequence[Network], accelerated: Meshd, options: argparse.Namespace, *, direct: bool
-) -> Table:
-    """Measure each load in both modes, and check which path the accelerated network's packets took."""
+def measure_table(networks: Sequence[Network], options: argparse.Namespace, *, direct: bool) -> Table:
+    """Measure each load in both modes, and check which path the accelerated networks' packets took."""
+    accelerated = [network for network in networks if isinstance(network, Meshd) and network.accelerated]
     table: Table = {LOADS[name]: [] for name in options.loads}
     for mode, on in MODES.items():
         for network in networks:
             network.set_netfilter(on=on)
         for load, results in table.items():
-            before = accelerated.fast_packets()
+            before = {network: network.fast_packets() for network in accelerated}
             costs = measure(networks, load, options.rounds)
             results.append(costs)
-            counts = zip(before, accelerated.fast_packets(), strict=True)
-            client, server = ((new - old) / costs[accelerated].requests for old, new in counts)
-            print(
-                f"{load.title}, br_netfilter {mode}: accelerated packets per request: "
-                f"{client:.1f} on the client's host, {server:.1f} on the server's",
-                file=sys.stderr,
-            )
-            fewest = min(client, server) if direct else server  # a caller's host must translate service calls
-            if load.keeps_connections and fewest < 1:
-                raise RuntimeError(f"{load.title}: most packets were not accelerated")
+            for network in accelerated:
+                counts = zip(before[network], network.fast_packets(), strict=True)
+                client, server = ((new - old) / costs[network].requests for old, new in counts)
+                title = f"{load.title} on {network.name}, br_netfilter {mode}"
+                print(
+                    f"{title}: accelerated packets per request: "
+                    f"{client:.1f} on the client's host, {server:.1f} on the server's",
+                    file=sys.stderr,
+                )
+                fewest = min(client, server) if direct else server  # a caller's host translates service calls
+                if fewest < expected_fast_packets(network, load):
+                    raise RuntimeError(f"{title}: too few packets were accelerated")
     return table
+
+
+def expected_fast_packets(network: Meshd, load: Load) -> int:
+    """Return how many packets of a request each host must accelerate, at least."""
+    if load.keeps_connections:
+        return 1
+    return SHORT_CONNECTION_PACKETS if network.tracking == "isolated" else 0
 
 
 def ratio(network: Network, peer: Network, costs: Costs) -> float:
@@ -116,16 +126,20 @@ def compare(stack: ExitStack, folder: Path, options: argparse.Namespace) -> None
     """Measure direct calls first, because a service adds rules to the hosts."""
     swarm = Swarm(stack, folder / "swarm")
     flannel = Flannel(stack, folder / "flannel", swarm.client)
-    default = Meshd(stack, folder / "default", accelerated=False)
-    accelerated = Meshd(stack, folder / "fast", accelerated=True)
+    ours = [
+        Meshd(stack, folder / "default", accelerated=False, tracking="all"),
+        Meshd(stack, folder / "less", accelerated=False, tracking="isolated"),
+        Meshd(stack, folder / "fast", accelerated=True, tracking="all"),
+        Meshd(stack, folder / "fastest", accelerated=True, tracking="isolated"),
+    ]
 
-    networks = [swarm, flannel, default, accelerated]
-    print_table("Direct calls", networks, measure_table(networks, accelerated, options, direct=True))
+    networks = [swarm, flannel, *ours]
+    print_table("Direct calls", networks, measure_table(networks, options, direct=True))
 
-    balanced = [flannel, default, accelerated]  # Swarm's services need IPVS, which not every kernel has
+    balanced = [flannel, *ours]  # Swarm's services need IPVS, which not every kernel has
     for network in balanced:
         network.add_service()
-    print_table("Service calls", balanced, measure_table(balanced, accelerated, options, direct=False))
+    print_table("Service calls", balanced, measure_table(balanced, options, direct=False))
 
 
 def main() -> None:
