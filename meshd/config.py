@@ -192,12 +192,15 @@ class PoolSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     v6: tuple[str, ...] = ()
 
 
+Tracking = Literal["all", "isolated"]
+
+
 class FirewallSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[firewall]"""
 
     open_forward: bool = True
     enable_forwarding: bool = True
-    tracking: Literal["all", "isolated"] = "all"
+    tracking: Tracking = "all"
 
 
 class DnsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -227,7 +230,11 @@ class AccelerationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
 
 Level = Literal["debug", "info", "warning", "error"]
 Format = Literal["auto", "console", "json"]
-CHOICES = {"log.level": get_args(Level), "log.format": get_args(Format)}
+CHOICES = {
+    "log.level": get_args(Level),
+    "log.format": get_args(Format),
+    "firewall.tracking": get_args(Tracking),
+}
 
 
 class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

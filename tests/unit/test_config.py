@@ -55,6 +55,7 @@ BAD = [
         "f: log.level: invalid enum value 'loud' (allowed: debug, info, warning, error)",
     ),
     ('[log]\nformat = "xml"', "f: log.format: invalid enum value 'xml' (allowed: auto, console, json)"),
+    ('[firewall]\ntracking = "no"', "f: firewall.tracking: invalid enum value 'no' (allowed: all, isolated)"),
     ('[host]\nname = "a b"', "f: host.name: 'a b' is not a host name"),
     ('[host]\nname = ""', "f: host.name: '' is not a host name"),
     (f'[host]\nname = "{"n" * 64}"', f"f: host.name: '{'n' * 63}' is not a host name"),

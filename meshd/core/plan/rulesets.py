@@ -8,7 +8,7 @@ A chain must not be bound to a device, as chains of the netdev family are. Linux
 while the device is missing, so a ruleset that the operator has saved would not load at the next boot.
 """
 
-from collections.abc import Callable, Container, Hashable, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
@@ -40,6 +40,8 @@ class LearnedKeys(NamedTuple):
 
 ReadSet = Callable[[str], Elements]
 AddLearned = Callable[[LearnedKeys], None]
+Unlearn = Callable[[Sequence[SetElementKey]], None]
+AfterWrite = Callable[[Container[SetElementKey], Set[SetElementKey], Unlearn], None]
 
 
 class ReducedTables(NamedTuple):
@@ -97,6 +99,9 @@ class Ruleset:
         # those. A release with the same extension keeps the tables, so only rules may depend on their sets.
         self.additions: Mapping[Callable[[str], str], Callable[[SetElementKey], bool]] = {}
         self.reduced: Sequence[ReducedTables] = ()  # smallest first; they get no extension
+        # Runs in the kernel thread after each write or repair, with the elements that the tables hold, those
+        # deleted since it last succeeded, and a function that deletes learned elements.
+        self.after_write: AfterWrite = lambda *_: None
         self.on_attach = on_attach
         self.from_records = from_records
         self.active = from_records  # until this is true, the reconciler leaves the nftables tables alone

@@ -27,7 +27,7 @@ from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
 from meshd.features.policy.enforce.ledger import EnforcedChangeLedger
 from meshd.features.policy.enforce.tracker import ConnectionTracker
-from meshd.features.policy.enforce.untracked import UntrackedPorts
+from meshd.features.policy.enforce.untracked import StaleEntryRemover, record_incomplete
 from meshd.features.policy.model import records, requests
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.policy.model.servicepeers import compose_owner_labels, policy_service
@@ -237,8 +237,9 @@ class PolicyFeature(Feature):
         table = f"{names.nft_table_name(cluster.settings.vxlan.port)}_{tables.name}"
         copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
         tracker = ConnectionTracker(cluster, tables, copy)
-        untracked = UntrackedPorts(cluster, tables, copy)
-        tables.restore = copy.starting
+        remover = StaleEntryRemover(tables, copy)
+        tables.restore = remover.restore
+        tables.after_write = remover.after_write
         tables.unadopted = lambda: {
             port: each.network for port, each in self.adoption.waiting.items() if each.network in cluster.kept
         }
@@ -268,6 +269,10 @@ class PolicyFeature(Feature):
                 tables.recorded.add(change.item.body.network)
                 tables.remove_lost_policy_elements()
 
+        def follow_setting() -> None:
+            tables.set_tracking(isolated_only=cluster.settings.firewall.tracking == "isolated")
+
+        follow_setting()
         return Hooks(
             rulesets=[tables],
             index=dict.fromkeys((Kind.ISOLATION, Kind.LOCAL_ISOLATION), isolation_changed),
@@ -277,8 +282,13 @@ class PolicyFeature(Feature):
                 Kind.ATTACHMENT: attachment_changed,
                 Kind.GRANT: grant_changed,
             },
-            on_event={Reloaded: lambda _: untracked.apply_setting()},
-            tasks=[enforcer.start, tracker.run, tracker.restore_backlog, untracked.run],
+            on_event={Reloaded: lambda _: follow_setting()},
+            tasks=[
+                enforcer.start,
+                tracker.run,
+                tracker.restore_backlog,
+                partial(record_incomplete, cluster, tables),
+            ],
             jobs=[PeriodicJob(enforcer.run_periodic_maintenance, polls=lambda: self.policies.networks)],
         )
 

@@ -52,3 +52,26 @@ def test_restart_without_the_setting_tracks_all_before_the_host_is_in_sync(site,
     site.tables.keep_inherited(site.in_kernel.inherited)
     assert site.call(flow(2, 3)).completes(True)
     assert ports_with_entries(site, "open") == {port(2), port(3)}
+
+
+@FORMS
+@pytest.mark.parametrize("then", ["saved ruleset", "flush"])
+def test_entry_from_earlier_tracking_does_not_return(site, full, then):
+    if full:
+        site.isolate("c4")
+    earlier = site.call(flow(3, 2, "tcp", 5000), source_port=5000)
+    assert earlier.completes(True)
+    site.host.call(site.copy.refresh)
+    saved = site.host.run("nft", "list", "ruleset").stdout
+    site.set_tracking("isolated")
+    earlier.close()
+    reverse = site.call(flow(2, 3, "tcp", 5000), source_port=5000)
+    assert reverse.completes(True)
+    if then == "saved ruleset":
+        site.host.run("nft", "-f", "-", input=f"flush ruleset\n{saved}")
+        site.host.call(lambda: site.in_kernel.repair(deletions=True))
+    site.isolate("c3")
+    site.write()
+    if then == "flush":
+        site.flush()
+    assert_senders_are_reset([(reverse.client, reverse.accepted)])

@@ -159,6 +159,25 @@ def test_forgotten_connection_through_nat_is_reset(lab2, shop, br_netfilter):
         assert_senders_are_reset(pairs)
 
 
+@BR_NETFILTER
+@pytest.mark.parametrize("untracked", [0, 1], ids=["server's host", "caller's host"])
+def test_untracked_connection_through_nat_is_reset_by_an_isolation(lab2, shop, br_netfilter, untracked):
+    set_br_netfilter(lab2, br_netfilter)
+    host = lab2.hosts[untracked]
+    config = host.dir / "etc" / "meshd.toml"
+    shop.stack.callback(host.json, "reload")
+    shop.stack.callback(config.write_text, config.read_text())
+    host.configure(firewall={"tracking": "isolated"})
+    host.json("reload")
+    ways = [(shop.far.ns, way) for way in shop.service + shop.published]
+    if host is shop.host:
+        ways += [(each.ns, way) for each in (shop.near, shop.db) for way in shop.service + shop.published]
+        ways += [(lab2.lan, way) for way in [*shop.published, (wires.address(2, 4), 8080)]]
+    pairs = [shop.open(*each)[::order] for each in ways for order in (1, -1)]
+    shop.isolate()
+    assert_senders_are_reset(pairs)
+
+
 def test_masqueraded_caller_is_remembered_for_long_only_while_its_connection_is_open(lab2, shop, attach):
     set_br_netfilter(lab2, False)
     stats = attach(shop.host, shop.network, "--name", "stats", "-p", "9091:8000/udp")

@@ -91,6 +91,20 @@ def test_reloads_drop_no_connection_and_an_isolation_resets_only_the_untracked(
         assert ask(web.ns, db.v4, 8000, seconds=SILENCE_S) == "TimeoutError"
 
 
+@pytest.mark.long
+def test_only_endpoints_that_were_untracked_get_a_warning_after_a_flush_and_a_restart(host, overlay, serving):
+    serving(host, "older")
+    isolate(host, overlay, "*", "--audit")
+    serving(host, "newer")
+    set_tracking(host, "all")
+    host.stop()
+    host.run("nft", "flush ruleset")
+    host.start()
+    assert host.json("policy", "isolate", overlay, "--select", "newer")["warnings"] == []
+    (warning,) = host.json("policy", "isolate", overlay, "--select", "older")["warnings"]
+    assert f"on {host.name}:" in warning
+
+
 def between_fixed_ports(stack, client, server):
     """Return both ends of a connection from port 5000 to port 5000."""
     with socket_in(server.ns, server.v4) as listener:
@@ -122,7 +136,7 @@ def test_entry_from_earlier_tracking_does_not_admit_the_reverse_connection(
         host.stop()
         host.configure(firewall={"tracking": "isolated"})
         host.start()
-    wait_for("the entries to be deleted", NOTICED_S, lambda: not tcp_entries_with(host, web))
+    assert tcp_entries_with(host, web) == []
     for end in outgoing:
         abort(end)
     incoming = between_fixed_ports(stack, web, db)

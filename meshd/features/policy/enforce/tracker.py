@@ -103,7 +103,7 @@ class ConnectionTracker:
         released = self._released
         self._released = set()
         if released:
-            await delete_entries(self._cluster, self._tables, self._entries_for_ips_or_ports(released))
+            await self._delete_entries(self._entries_for_ips_or_ports(released))
         if not self._tables.tracked:
             return
         if self._copy.has_unread_log:
@@ -126,7 +126,7 @@ class ConnectionTracker:
             known = surroundings.collect_surroundings(self._cluster, self._tables.ports, self._ended)
             since = self._cluster.clock.now() - ENDED_KEPT_S
             self._ended = {end: each for end, each in self._ended.items() if each.noticed_at > since}
-            await delete_entries(self._cluster, self._tables, self._find_entries_to_evict(dump, known))
+            await self._delete_entries(self._find_entries_to_evict(dump, known))
 
     async def _resume_restoring(self) -> None:
         """Finish a restore during which the daemon was stopped, or the ruleset was saved."""
@@ -153,12 +153,11 @@ class ConnectionTracker:
             partial(surroundings.spare_tracked, known),
         )
 
+    async def _delete_entries(self, entries: Iterator[SetElementKey]) -> None:
+        """Run a generator that blocks in a thread, and delete its entries in batches."""
 
-async def delete_entries(cluster: Cluster, tables: PolicyTables, entries: Iterator[SetElementKey]) -> None:
-    """Run a generator that blocks in a thread, and delete its entries in batches."""
+        def take() -> list[SetElementKey]:
+            return [*itertools.islice(entries, BATCH)]
 
-    def take() -> list[SetElementKey]:
-        return [*itertools.islice(entries, BATCH)]
-
-    while batch := await trio.to_thread.run_sync(take, abandon_on_cancel=True):
-        await cluster.reconciler.unlearn(tables, batch)
+        while batch := await trio.to_thread.run_sync(take, abandon_on_cancel=True):
+            await self._cluster.reconciler.unlearn(self._tables, batch)

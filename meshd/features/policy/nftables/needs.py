@@ -38,19 +38,19 @@ class TrackingScope:
     def __init__(self) -> None:
         self.untracked: set[EndpointId] = set()
         self.incomplete: set[EndpointId] = set()  # are or were untracked, so some connections may be unknown
-        # Called when an endpoint becomes untracked. The second argument says whether it was isolated.
-        self.on_untracked: Callable[[EndpointId, bool], None] = lambda *_: None
+        self.on_change: Callable[[], None] = lambda: None  # called when ``incomplete`` may have changed
 
-    def update(self, id_: EndpointId, *, exists: bool, tracked: bool, was_isolated: bool) -> None:
+    def update(self, id_: EndpointId, *, exists: bool, tracked: bool) -> None:
         """Note whether an endpoint has a bridge port here, and whether its TCP connections are tracked."""
-        if not exists:
-            self.incomplete.discard(id_)
+        if not exists and id_ in self.incomplete:
+            self.incomplete.remove(id_)
+            self.on_change()
         if tracked or not exists:
             self.untracked.discard(id_)
         elif id_ not in self.untracked:
             self.untracked.add(id_)
             self.incomplete.add(id_)
-            self.on_untracked(id_, was_isolated)
+            self.on_change()
 
 
 class Needs:

@@ -388,7 +388,7 @@ class PolicyTables(Ruleset):
             port = self._update_isolation_sets(endpoint, attachment.host_if)
             has_port = True
         tracked = port is not None or not self._needs.isolated_only
-        self.scope.update(id_, exists=has_port, tracked=tracked, was_isolated=before is not None)
+        self.scope.update(id_, exists=has_port, tracked=tracked)
         if before is not None:
             self._ports_on.remove([before.network], id_)
             staying = port.sides if port and port.network == before.network else frozenset()
