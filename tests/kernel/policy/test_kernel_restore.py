@@ -6,7 +6,7 @@ import pytest
 from meshd.errors import KernelError
 from meshd.features.policy.enforce import connections
 from meshd.features.policy.nftables.tracking import IDLE_S
-from meshd.system.kernel.firewall import nfttool
+from meshd.system.kernel.firewall import nftelements, nfttool
 from tests.support import tracked
 from tests.support.policy import port
 from tests.support.policy_bridge import flow, waiting
@@ -144,3 +144,13 @@ def test_the_saved_copy_has_the_released_format(site, tmp_path):
     saved = (tmp_path / "copy").read_bytes()
     periods = msgspec.msgpack.decode(saved, type=list[connections.DumpWithLog])
     assert periods[-1].dump == dump
+
+
+def test_flush_after_a_transaction_without_effect_is_repaired(site):
+    site.isolate("c3")
+    site.write()
+    table = site.in_kernel._firewall
+    existing = nftelements.pack_add(table.table, {site.tables.key("watched", port(3)): b""}, site.tables.sets)
+    assert site.host.call(table.socket.add_if_missing, existing) == []
+    site.flush()
+    assert not site.passes(flow(2, 3), False)

@@ -234,10 +234,10 @@ class NftTableManager:
     def learn(self, learned: LearnedKeys) -> None:
         """Add keys to a large dynamic set, if it exists and has room."""
         messages = [*nftelements.pack_add_learned(self.table, learned, self._sets[learned.set])]
-        refused = self.socket.commit(messages, whole=True)
+        refused = self.socket.add_if_missing(messages)
         if refused and refused[0].errno in (errno.EBUSY, errno.ENOMEM):  # its hash table has yet to grow
             time.sleep(0.05)
-            refused = self.socket.commit(messages, whole=True)
+            refused = self.socket.add_if_missing(messages)
         if refused:
             log.debug("set elements were not restored", set=learned.set, error=refused[0].what)
 
@@ -526,7 +526,7 @@ class NftTableManager:
         learned.update(self.initial_elements(lambda _: {}, add))
         declared = self._elements_of_declared_sets(self._text, learned)
         self._unrestored = {element: data for element, data in learned.items() if element not in declared}
-        self._commit_element_changes({}, declared)
+        self.socket.add_if_missing(nftelements.pack_add(self.table, declared, self._sets))
 
     def _elements_of_declared_sets(self, text: str, elements: Elements) -> Elements:
         """Leave out the elements of the sets that this form of the tables lacks."""

@@ -99,6 +99,18 @@ class NftSocket:
             messages, nftelements.batch_begin_message(), nftelements.END, whole=whole
         )
 
+    def add_if_missing(self, messages: Sequence[bytes]) -> list[KernelError]:
+        """Add set elements that may all exist already, in one transaction, and return any errors.
+
+        The kernel does not count a transaction without effect. Counting it here would hide another program's
+        next change.
+        """
+        known = self._expected
+        refused = self.commit(messages, whole=True)
+        if self.generation() == known:
+            self._expected = known
+        return refused
+
     def run(self, script: str) -> None:
         """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""
         known = self._expected
