@@ -4,6 +4,7 @@ import compileall
 import itertools
 import os
 import re
+import secrets
 import shutil
 import subprocess
 import sys
@@ -20,6 +21,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping
+from tests.support import releases
 
 
 @dataclass(frozen=True)
@@ -106,34 +108,13 @@ def reinstall(host: Host) -> None:
     shutil.rmtree(host.dir / "run" / "state", ignore_errors=True)
 
 
-PREVIOUS = "5d646a5f"  # 0.2.1807, the oldest release that a host can roll back to
-RELEASED = "564cdd5"
-"""The commit of the released version."""
-
-
-def unpack_released(folder: Path, *trees: str, commit: str = RELEASED) -> None:
-    """Write the released version's ``trees``, all where none is named, into a folder."""
-    if shutil.which("git") is None:
-        pytest.skip(f"needs git, to check out {commit}")
-    root = Path(__file__).parents[2]
-    made = subprocess.run(
-        ["git", "-c", f"safe.directory={root}", "-C", root, "archive", commit, *trees],
-        capture_output=True,
-        check=False,
-    )
-    if made.returncode:
-        pytest.skip(f"needs the repository's history with {commit}")
-    folder.mkdir()
-    subprocess.run(["tar", "-x", "-C", folder], input=made.stdout, check=True)
-
-
 @contextmanager
-def released_package(lab: Lab, commit: str = RELEASED) -> Iterator[Path]:
+def released_package(lab: Lab, release: str = releases.FIRST) -> Iterator[Path]:
     """Have the released version's package where a lab's daemons can read it: ``host.start(package)``. Its commands are in
     ``cli`` beside it."""
-    folder = ROOT / f"released-{lab.id}"
+    folder = ROOT / f"released-{lab.id}-{secrets.token_hex(4)}"
     try:
-        unpack_released(folder, "meshd", "cli", commit=commit)
+        releases.unpack(release, folder, "meshd", "cli")
         compileall.compile_dir(folder / "meshd", quiet=1)  # the daemons' user cannot cache bytecode here
         yield folder / "meshd"
     finally:

@@ -15,8 +15,8 @@ from typing import Any
 
 from booted import ROOT, BootedHost, BootedLan, wait_for
 
-from tests.lab.labtools import unpack_released
 from tests.platforms.common import cached
+from tests.support import releases
 
 EARLIER, VERSION, NEXT = "0.0.9", "0.1.0", "0.1.1"
 NETWORK = "blue"
@@ -45,15 +45,15 @@ def build(version: str, folder: Path, sources: Path = ROOT, architecture: str = 
     return Path(done.stdout.split()[-1])
 
 
-def released_deb(commit: str) -> Path:
-    """Return the package of a released commit, building it on first use. Its version is EARLIER."""
+def released_deb(release: str) -> Path:
+    """Return the package of a release, building it on first use. Its version is EARLIER."""
 
     def fill(folder: Path) -> None:
-        unpack_released(folder / "sources", commit=commit)
+        releases.unpack(release, folder / "sources")
         build(EARLIER, folder, folder / "sources")
         shutil.rmtree(folder / "sources")
 
-    return next(cached(f"deb-{commit}", fill).glob("*.deb"))
+    return next(cached(f"deb-{releases.COMMITS[release]}", fill).glob("*.deb"))
 
 
 def install(host: BootedHost, package: Path) -> str:

@@ -19,7 +19,7 @@ from bootedmesh import (
 )
 
 from meshctl.lab import wires
-from tests.lab.labtools import PREVIOUS
+from tests.support import releases
 from tests.support.acceleration import accelerate, is_fast, is_silent, state, talk
 from tests.support.advice import NOTICED_S
 from tests.support.lab_services import PROTOCOLS
@@ -122,7 +122,7 @@ def goes_on(client):
 
 
 def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_package(packages):
-    earlier = released_deb(PREVIOUS)
+    earlier = released_deb(releases.MINIMUM)
     with ExitStack() as stack:
         lan = BootedLan(2)
         stack.callback(lan.remove)

@@ -350,7 +350,7 @@ def test_a_key_that_one_hosts_older_compose_lacks_is_refused_before_any_change(f
             each(f"ln -sf {original} {plugin}")
 
 
-@pytest.mark.parametrize("release", ["5d646a5f", "191f6897"])
+@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
 def test_a_member_with_an_earlier_release_is_refused_only_as_a_host_of_the_project(
     lab, first, folders, release
 ):

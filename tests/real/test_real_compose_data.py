@@ -212,7 +212,7 @@ def test_a_project_of_the_previous_release_is_adopted_beside_hosts_that_still_ru
                 lambda each=each: not any(one["error"] for one in each.host.get("compose", "x")["hosts"]),
             )
 
-    with released_package(lab, "191f6897") as old:
+    with released_package(lab, "0.2.1987") as old:
         old_up = f"PYTHONPATH={old.parent}/cli {sys.executable} -m {UP}"
         try:
             run_version(old, *folders)

@@ -215,7 +215,7 @@ def test_a_service_that_a_released_version_created_follows_the_label_after_the_u
         engine.host.stop()
         engine.host.start(package)
 
-    with released_package(real_lab, "a8b0113") as earlier:
+    with released_package(real_lab, "0.1.0 (third)") as earlier:
         try:
             run(there, earlier)
             second = Project(there, "shop").up(PUBLIC)

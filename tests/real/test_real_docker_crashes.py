@@ -139,7 +139,7 @@ def test_a_container_that_runs_out_of_memory_is_reported_as_such(wiki):
     expect(here, greedy=f"out of memory, {KILLED}", again=f"out of memory, {KILLED}")
 
 
-@pytest.mark.parametrize("release", ["5d646a5f", "191f6897"])
+@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
 def test_a_rollback_leaves_no_alarm_that_cannot_end(wiki, release):
     here, docker = wiki
     there = docker.host

@@ -9,7 +9,7 @@ from tests.lab.labtools import released_package
 pytestmark = pytest.mark.long
 
 SOON_S = 60.0
-WITHOUT_LAST_RUNS = "5d646a5f"
+WITHOUT_LAST_RUNS = "0.2.1807"
 SERVER = ("sh", "-c", "trap 'exit 0' TERM; sleep 999 & wait")
 
 

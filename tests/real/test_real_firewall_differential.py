@@ -235,7 +235,7 @@ def test_a_host_with_meshd_opens_no_more_than_one_without(packages, archive, doc
 
 
 def test_an_upgrade_removes_the_rules_that_overrode_dockers_and_the_operators(packages, archive):
-    old = released_deb("a8b0113")
+    old = released_deb("0.1.0 (third)")
     with sites(1, 26) as (site,):
         host = site.host
         install(host, old)

@@ -6,7 +6,7 @@ import pytest
 from booted import BootedHost, BootedLan, wait_for
 from bootedmesh import NETWORK, NEXT, UNIT_S, VERSION, Container, ask, form, install, released_deb, wait_ready
 
-from tests.lab.labtools import PREVIOUS
+from tests.support import releases
 from tests.support.laptop import laptop_on
 from tests.support.safety import promise
 
@@ -22,7 +22,7 @@ def helper_pid(host: BootedHost) -> int:
 def test_a_client_survives_a_reboot_an_upgrade_and_a_rollback(
     tmp_path: Path, packages: dict[str, Path]
 ) -> None:
-    old = released_deb(PREVIOUS)
+    old = released_deb(releases.MINIMUM)
     lan = BootedLan(2, ["wireguard-go"])
     try:
         form(lan, packages[VERSION])

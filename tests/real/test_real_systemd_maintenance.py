@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 SITE, OUTSIDE = "192.0.2.1", "203.0.113.80"
 SOON_S = 90
-WITHOUT_STANDBY = "ffeedbf2"  # the last release whose DNS proxies end with the daemon
+WITHOUT_STANDBY = "0.2.1559"  # the last release whose DNS proxies end with the daemon
 RESOLVER = f"""[Service]
 ExecStart=/usr/sbin/dnsmasq -k --no-hosts --no-resolv --bind-interfaces --listen-address={SITE} \
   --address=/example.org/{OUTSIDE} --address=/#/

@@ -20,12 +20,12 @@ from bootedmesh import VERSION, ask, form, install, pinged, released_deb, wait_a
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from tests.lab.cnitools import Runtime
-from tests.lab.labtools import PREVIOUS, Attached, no_ping_is_lost, pings_between, released_package
+from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package
+from tests.support import releases
 from tests.support.advice import NOTICED_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-RELEASES = ("564cdd5", "a2fc07c", "a8b0113", "ffeedbf2", PREVIOUS)
 BLUE = "blue"
 NETWORKS = {
     BLUE: ("--ipv6",),
@@ -39,9 +39,9 @@ NETWORKS = {
 class Released:
     """The released version: ``package`` runs as a daemon, ``ask`` runs its commands."""
 
-    def __init__(self, lab: Lab, commit: str, package: Path) -> None:
+    def __init__(self, lab: Lab, release: str, package: Path) -> None:
         self.lab = lab
-        self.commit = commit
+        self.is_supported = release in releases.SUPPORTED
         self.package = package
 
     def ask(self, host: Host, *words: str) -> Any:
@@ -84,7 +84,10 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
 
 
 @pytest.fixture(
-    params=[pytest.param(each, marks=pytest.mark.ci) if each == PREVIOUS else each for each in RELEASES]
+    params=[
+        pytest.param(each, marks=pytest.mark.ci) if each == releases.MINIMUM else each
+        for each in releases.ALL
+    ]
 )
 def released(lab: Lab, request: pytest.FixtureRequest) -> Iterator[Released]:
     with released_package(lab, request.param) as package:
@@ -148,7 +151,7 @@ def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packe
         runtimes[host.name].add("pod", f"/run/netns/{lab.container(f'pod-{host.number}')}")
     agree(hosts)
     networks = {*NETWORKS}
-    back = [("back", released.package)] if released.commit == PREVIOUS else []
+    back = [("back", released.package)] if released.is_supported else []
     for step, package in (("up", None), *back):
         for number, host in enumerate(hosts):
             before = kept(hosts)
@@ -157,7 +160,7 @@ def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packe
                 host.start(package)
                 agree(hosts)
             assert kept(hosts) == before
-            wait_for_version_alarm(hosts[0], hosts[number + 1 :] if released.commit != PREVIOUS else [])
+            wait_for_version_alarm(hosts[0], [] if released.is_supported else hosts[number + 1 :])
             for each in containers.values():
                 no_ping_is_lost([*itertools.permutations(each, 2)])
             runtimes[host.name].check("pod")
@@ -192,17 +195,17 @@ def test_hosts_of_both_versions_join_by_each_others_tokens(lab: Lab, released: R
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("release", releases.ALL)
 def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_packet(
-    commit: str, packages: dict[str, Path]
+    release: str, packages: dict[str, Path]
 ) -> None:
-    old = released_deb(commit)
+    old = released_deb(release)
     new = packages[VERSION]
     lan = BootedLan(2)
     try:
         form(lan, old)
         first, second = lan.hosts
-        for package in (new, old) if commit == PREVIOUS else (new,):
+        for package in (new, old) if release in releases.SUPPORTED else (new,):
             # a `meshctl run` of the version before ends its endpoint though its files were replaced
             with pinged(second, first):
                 for host in lan.hosts:

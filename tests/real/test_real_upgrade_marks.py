@@ -10,7 +10,8 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab import podtools
-from tests.lab.labtools import PREVIOUS, released_package
+from tests.lab.labtools import released_package
+from tests.support import releases
 from tests.support.lab_services import set_br_netfilter
 from tests.support.sockets import Server, ask
 from tests.support.uplinks import sh
@@ -30,8 +31,8 @@ STRICT_FIREWALL = """table inet site {
 }"""
 
 
-OTHER_MARKS = "ffeedbf2"  # the last release with other packet marks
-OTHER_MASKS = ("/0x800ffff", "/0x89001fff")  # of its routing rules, which PREVIOUS also adds when it stops
+OTHER_MARKS = "0.2.1559"  # the last release with other packet marks
+OTHER_MASKS = ("/0x800ffff", "/0x89001fff")  # of its routing rules, which 0.2.1807 also adds when it stops
 
 
 @pytest.fixture
@@ -84,7 +85,7 @@ def swap(host, package, calls, is_done):
         wait_for("the other version's rules to be replaced", NOTICED_S, is_done)
 
 
-@pytest.fixture(params=[OTHER_MARKS, PREVIOUS])
+@pytest.fixture(params=[OTHER_MARKS, releases.MINIMUM])
 def versions(lab, stack, request):
     """Start all hosts with a release. Return the packages to run next, in which None is this version."""
     package = stack.enter_context(released_package(lab, request.param))
@@ -93,7 +94,7 @@ def versions(lab, stack, request):
         host.start(package)
     for host in lab.hosts:
         host.wait_alive(2)
-    return [None, package, None] if request.param == PREVIOUS else [None, None]
+    return [None, package, None] if request.param == releases.MINIMUM else [None, None]
 
 
 def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack, versions):

@@ -1,6 +1,7 @@
 """The version that a build gets."""
 
 import os
+import re
 import runpy
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import pytest
 import meshctl
 import meshd
 from meshcni import plugin
+from tests.support import releases
 
 ROOT = Path(__file__).parents[2]
 current = runpy.run_path(str(ROOT / "systemd/version/number.py"))["current"]
@@ -47,6 +49,20 @@ def test_each_commit_raises_the_version_and_a_shallow_clone_gets_a_warning(tmp_p
 def test_a_source_distribution_keeps_its_number(tmp_path, capsys):
     assert current(sources(tmp_path, "0.7.41")) == "0.7.41"
     assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("release", releases.ALL)
+def test_release_table_gives_the_version_that_its_commit_builds(release):
+    commit = releases.COMMITS[release]
+    source = releases.git("show", f"{commit}:meshd/__init__.py").decode()
+    (series,) = re.findall(r'__version__ = "(.*)\.0"', source)
+    number = 0 if series == "0.1" else int(releases.git("rev-list", "--count", commit))
+    assert release.split()[0] == f"{series}.{number}"
+
+
+def test_no_test_spells_out_the_commit_of_a_release():
+    hashes = re.compile("|".join(commit[:7] for commit in releases.COMMITS.values()))
+    assert [path.name for path in ROOT.glob("tests/**/*.py") if hashes.search(path.read_text())] == []
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ from tests.lab.labtools import reinstall, released_package
 
 pytestmark = pytest.mark.long
 
-BEFORE_ROLLS = "a2fc07c"
+BEFORE_ROLLS = "0.1.0 (second)"
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from tests.support.faults import dropping
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-BELIEVES_VERDICTS = "5d646a5f"
+BELIEVES_VERDICTS = "0.2.1807"
 NOTICED_S = 180
 
 

@@ -5,7 +5,8 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab.keytools import together
-from tests.lab.labtools import PREVIOUS, released_package
+from tests.lab.labtools import released_package
+from tests.support import releases
 from tests.support.advice import NOTICED_S, printed, run
 
 pytestmark = [pytest.mark.long, pytest.mark.remedy("takeover-waits"), pytest.mark.timeout(600)]
@@ -29,9 +30,9 @@ def attach(host, ip):
     wait_for("the address is free", NOTICED_S, lambda: not host.meshctl(*command).returncode)
 
 
-@pytest.mark.parametrize("commit", [PREVIOUS, "191f6897"])
-def test_upgrading_the_heir_that_status_names_recovers_the_addresses(lab, commit):
-    with released_package(lab, commit) as package:
+@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
+def test_upgrading_the_heir_that_status_names_recovers_the_addresses(lab, release):
+    with released_package(lab, release) as package:
         for host in lab.hosts:
             restart(host, package)
         old = lab.hosts[:3]
@@ -69,7 +70,7 @@ def test_upgrading_the_heir_that_status_names_recovers_the_addresses(lab, commit
 
 def test_forgetting_a_host_that_left_with_a_services_address_frees_the_address(lab):
     creator, host, *_ = lab.hosts
-    with released_package(lab, PREVIOUS) as package:
+    with released_package(lab, releases.MINIMUM) as package:
         restart(creator, package)
         creator.json("network", "create", "blue")
         service = creator.json("service", "create", "blue", "web", "--select", "app=web", "--port", "80")

@@ -90,7 +90,7 @@ def test_a_file_that_a_released_host_has_applied_too_gives_one_network(tmp_path)
         lab = Lab.up(2, tmp_path / "lab")
         stack.callback(lab.down)
         packages = dict(
-            zip(lab.hosts, (None, stack.enter_context(released_package(lab, "5d646a5f"))), strict=True)
+            zip(lab.hosts, (None, stack.enter_context(released_package(lab, "0.2.1807"))), strict=True)
         )
         for host in lab.hosts:
             host.stop()

@@ -225,7 +225,7 @@ def test_warnings_name_a_macvlan_network_and_a_host_with_the_previous_release(
     hold(1, app.ns, web.v4, 8000)
     two.stop()
     try:
-        two.start(stack.enter_context(released_package(lab2, "5d646a5f")))
+        two.start(stack.enter_context(released_package(lab2, "0.2.1807")))
         one.wait_alive(2)
         done = one.meshctl("flows")
         assert done.stdout.splitlines()[1].split() == [overlay, "app", "web", "8000/tcp", "1", "0", "0", "ok"]
@@ -346,7 +346,7 @@ def test_untracked_callers_count_once_at_an_isolated_callee(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["5d646a5f", "191f6897"])
+@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
 def test_an_earlier_release_works_beside_a_host_with_untracked_endpoints(
     lab2, site, overlay, attach, stack, hold, release
 ):
@@ -363,7 +363,7 @@ def test_an_earlier_release_works_beside_a_host_with_untracked_endpoints(
         one.json("policy", "isolate", overlay, "--select", "name:web", "--audit")
         hold(1, app.ns, web.v4, 8000)
         assert len(two.json("policy", "denied")) == 1
-        if release != "5d646a5f":  # which has no flows
+        if release != "0.2.1807":  # which has no flows
             for host in lab2.hosts:
                 assert listed(host) == {"app > web 8000/tcp open=1 audit"}
                 assert host.meshctl("flows").stderr.count('"isolated" on host1:') == 1

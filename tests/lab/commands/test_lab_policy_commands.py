@@ -14,7 +14,7 @@ from tests.support.published import LAN_V4, asked, served
 from tests.support.safety import promise
 
 DROPPED = "TimeoutError"
-BEFORE_POLICY = "829bd4e"
+BEFORE_POLICY = "0.1.0 (second)"
 
 
 @pytest.fixture

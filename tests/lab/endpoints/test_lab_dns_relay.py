@@ -213,7 +213,10 @@ def test_names_work_across_an_upgrade_on_systemds_socket(world):
         job = ask(web.ns, "job.mesh.internal")
         host.stop()
         listen = functools.partial(bind, Address(MESHD, NAME_PORT), socket.SOCK_DGRAM)
-        with dnssite.within(host.ns, listen) as passed, released_package(world.lab, "a2fc07c") as earlier:
+        with (
+            dnssite.within(host.ns, listen) as passed,
+            released_package(world.lab, "0.1.0 (second)") as earlier,
+        ):
             for package in (earlier, None):
                 host.start(package, Manager(sockets={"dns": passed}))
                 wait_redirected(world)

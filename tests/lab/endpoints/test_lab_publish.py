@@ -232,7 +232,7 @@ def test_a_media_servers_ports_are_published_by_this_version_and_the_released_on
         server_in(web.ns, SERVER.replace("80)", f"{MEDIA[-1]})")),
     ):
         assert asked(lab2.lan, *everywhere) == answers
-        with released_package(lab2, "5d646a5f") as released:
+        with released_package(lab2, "0.2.1807") as released:
             host.stop()
             host.start(released)
             host.wait_in_sync()

@@ -15,7 +15,7 @@ from tests.support.sockets import SILENCE_S, Server, ask, both_ends, connect, ex
 pytestmark = [nfts.DOWNLOADS, pytest.mark.timeout(600)]
 
 NOTICED_S = 150.0
-UNPORTABLE = "5d646a5f"  # the last release whose sets crash an older nft
+UNPORTABLE = "0.2.1807"  # the last release whose sets crash an older nft
 NEW = nfts.NEWER[0]
 
 

@@ -12,6 +12,7 @@ from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
 from tests.lab.labtools import released_package
+from tests.support import releases
 from tests.support.lab_services import set_br_netfilter
 from tests.support.safety import promise
 from tests.support.sockets import Server, ask, connect, exchange, socket_in
@@ -243,12 +244,12 @@ def test_endpoints_stay_closed_without_the_policys_own_table_while_the_daemon_is
         assert not arrived
 
 
-@pytest.mark.parametrize("commit", ["5d646a5f", "ffeedbf2", "30fb2b0d"])
-def test_endpoints_stay_closed_and_connected_in_a_rollback_and_an_upgrade(lab2, make_site, commit):
+@pytest.mark.parametrize("release", ["0.2.1559", "30fb2b0d", *releases.SUPPORTED])  # and a build between them
+def test_endpoints_stay_closed_and_connected_in_a_rollback_and_an_upgrade(lab2, make_site, release):
     site = make_site()
     host, calls = site.one, []
     pairs = [(site.web, site.db), (site.db, site.far), (site.job, site.web), (site.far, site.job)]
-    with released_package(lab2, commit) as old, flooding(site.forbidden()) as arrived, ExitStack() as stack:
+    with released_package(lab2, release) as old, flooding(site.forbidden()) as arrived, ExitStack() as stack:
         for package in (old, None):
             for (source, to), protocol in itertools.product(pairs, ("tcp", "udp")):
                 calls += (stack.enter_context(connect(source.ns, ip, 8000, protocol)) for ip in to.ips)

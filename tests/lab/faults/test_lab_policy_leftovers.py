@@ -8,7 +8,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshd.features.policy.nftables.tracking import FLOW_S
-from tests.lab.labtools import PREVIOUS, released_package
+from tests.lab.labtools import released_package
 from tests.support.advice import NOTICED_S
 from tests.support.forgetting import (
     NEEDS_ALL_TRACKED,
@@ -198,11 +198,11 @@ def test_masqueraded_caller_is_remembered_for_long_only_while_its_connection_is_
     assert_senders_are_reset([kept])
 
 
-@pytest.mark.parametrize("commit", [PREVIOUS, "191f6897"])
-def test_upgrade_and_rollback_keep_the_table_and_its_connections(lab2, shop, commit):
+@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
+def test_upgrade_and_rollback_keep_the_table_and_its_connections(lab2, shop, release):
     host, pairs, handles = shop.host, [], set()
     shop.isolate()
-    with released_package(lab2, commit) as old:
+    with released_package(lab2, release) as old:
         for number, version in enumerate([(old,), (), (old,), ()]):
             host.stop()
             if not number:

@@ -17,8 +17,8 @@ from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 
 pytestmark = pytest.mark.long
 
-BEFORE_TRACKING, PREVIOUS = "a8b0113", "ffeedbf2"
-OTHER_TRACKING = "5d646a5f"  # has other rules for the same sets, and cannot read a compressed log
+BEFORE_TRACKING = "0.1.0 (third)"
+OTHER_TRACKING = "0.2.1807"  # has other rules for the same sets, and cannot read a compressed log
 HIGH = 50051
 
 
@@ -227,7 +227,7 @@ def test_connections_without_a_policy_are_known_after_a_change_of_version(
 
     wait_for("the verdicts of earlier tests to go", NOTICED_S, only_tracks)
     call_both_ways()
-    with released_package(lab2, PREVIOUS) as old:
+    with released_package(lab2, "0.2.1559") as old:
         try:
             for version in [(old,), ()][: 1 + (isolated_by == "this")]:
                 host.stop()

@@ -172,7 +172,7 @@ def test_older_translated_connections_follow_a_first_isolation(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["5d646a5f", "191f6897"])
+@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
 @pytest.mark.parametrize("full", [False, True], ids=["reduced", "full"])
 def test_release_before_the_setting_tracks_all_and_resets_the_untracked(
     lab2, host, overlay, serving, call, release, full

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.long, pytest.mark.guest]
 PAYLOAD = bytes(range(0x20, 0x38))
 """The end of every echo request that ping(8) sends."""
 
-BEFORE_BARRIERS = "a2fc07c"
+BEFORE_BARRIERS = "0.1.0 (second)"
 UPLINK = """
 ip neigh add 2001:db8::fe lladdr 02:00:00:00:00:fe dev eth0
 ip neigh add 198.51.100.254 lladdr 02:00:00:00:00:fe dev eth0

@@ -13,7 +13,7 @@ from tests.support.advice import ends, printed, run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-BEFORE_RELAYS = "ffeedbf2"
+BEFORE_RELAYS = "0.2.1559"
 
 
 def join(host, through):

@@ -249,7 +249,7 @@ def test_rules_hold_through_a_rollback_in_which_a_nodes_own_address_admits_nothi
     one, host, far = site.lab.hosts[0], site.lab.hosts[number], site.pods["far"]
     own = wires.address(one.number)
     site.enforce(far=Policy(only(blocks=(IpBlock(own), IpBlock(site.pods["client"].ips[0])))))
-    with released_package(site.lab, "ffeedbf2") as older:
+    with released_package(site.lab, "0.2.1559") as older:
         for package in (older, None):
             host.stop()
             host.start(package)

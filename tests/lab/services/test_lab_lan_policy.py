@@ -28,7 +28,7 @@ from tests.support.sockets import Server, ask, connect, exchange
 
 V4, V6 = ADDRESSES
 LAN = ("192.0.2.0/24", "2001:db8::/64")
-WITHOUT_TRANSLATION = "5d646a5f"  # 0.2.1807
+WITHOUT_TRANSLATION = "0.2.1807"
 
 
 @pytest.fixture

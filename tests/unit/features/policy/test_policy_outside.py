@@ -16,7 +16,7 @@ from meshd.features.policy.model.requests import build_rule
 from meshd.features.policy.model.selectors import matches, parse_operator_selector
 from meshd.features.policy.nftables.classes import disjoint_address_ranges
 from meshd.model import Rule
-from tests.lab.labtools import unpack_released
+from tests.support import releases
 from tests.support.policy import NET, NETWORK
 from tests.support.policy_site import PolicySite, file
 
@@ -179,7 +179,7 @@ def test_the_released_version_reads_each_new_rule_as_allowing_nothing(tmp_path):
         build_rule(NET, "web", "domain:api.example.com", []), build_rule(NET, "*", "domain:*.example.com", ["443"]),
         build_rule(NET, "web", "db", ["80/sctp"]), build_rule(NET, "*", "*", ["1-65535/sctp", "80"]),
     ]  # fmt: skip
-    unpack_released(tmp_path / "released", "meshd", commit="a8b0113")
+    releases.unpack("0.1.0 (third)", tmp_path / "released", "meshd")
     script = (
         "import json, sys; sys.path.insert(0, '.'); from meshd.policy import rules; print(rules.__file__)\n"
         "for a, b, ports in json.load(sys.stdin): print(len(rules.expand(rules.Rule(b'', a, b, ports), {})))"
