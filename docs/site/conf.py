@@ -3,12 +3,16 @@
 The source folder is the repository's root, so a relative link means the same in the site as in a checkout.
 """
 
+import re
+
+from pygments.lexers.shell import BashSessionLexer
+from sphinx.application import Sphinx
+
 project = "meshd"
 extensions = ["myst_parser"]
 root_doc = "docs/index"
 include_patterns = ["*.md", "docs", "docs/**"]
 myst_heading_anchors = 4
-highlight_language = "none"
 suppress_warnings = ["misc.highlighting_failure"]  # Pygments knows Terraform's HCL, but not Nomad's
 smartquotes = False  # they would turn the two hyphens of an option into a dash
 
@@ -21,3 +25,14 @@ html_search_scorer = "docs/site/scorer.js"
 html_copy_source = False
 html_show_copyright = False
 html_use_index = False
+
+
+class HostSessionLexer(BashSessionLexer):
+    """Recognises prompts such as ``host1#`` and ``laptop$``, which Pygments would show as output."""
+
+    _ps1rgx = re.compile(r"(\w*[#$] )(.*\n?)")
+
+
+def setup(app: Sphinx) -> None:
+    """Register the lexer for ``console`` blocks."""
+    app.add_lexer("console", HostSessionLexer)

@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import subprocess
-import textwrap
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,13 +15,14 @@ from typing import Any
 from booted import ROOT, BootedHost, BootedLan, wait_for
 
 from tests.platforms.common import cached
-from tests.support import releases
+from tests.support import manual, releases
 
 EARLIER, VERSION, NEXT = "0.0.9", "0.1.0", "0.1.1"
 NETWORK = "blue"
 PING_EVERY_S = 0.01
 UNIT_S = 30.0
 TRAFFIC_S = 1.0  # how long traffic is watched after what happened to the daemon is over
+WIREGUARD_GO = manual.example(manual.page("docs/guides/routing.md"), "apt install wireguard-go")
 
 
 def build(version: str, folder: Path, sources: Path = ROOT, architecture: str = "") -> Path:
@@ -79,12 +79,9 @@ def form(lan: BootedLan, package: Path) -> None:
 
 def start_wireguard_go(host: BootedHost) -> None:
     """Run the commands of docs/guides/routing.md, and wait for the device."""
-    (commands,) = re.findall(
-        r"apt install wireguard-go\n((?:    .*\n)+)", (ROOT / "docs/guides/routing.md").read_text()
-    )
     host.put(Path("/usr/bin/wireguard-go"), "/usr/bin/wireguard-go")  # apt has no network here
     digits = json.loads(host.sh("meshctl -o json status", check=False))["host"]["id"][:8]
-    host.sh(textwrap.dedent(commands).replace("01234567", digits))
+    host.sh(WIREGUARD_GO.removeprefix("apt install wireguard-go\n").replace("01234567", digits))
     wait_for("its device", lambda: f"mw{digits}" in host.sh("ip link"), UNIT_S)
 
 

@@ -3,26 +3,25 @@
 import json
 import re
 import subprocess
-import textwrap
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-import manual
 from appimages import RECIPES
-from booted import ROOT, WRITABLE_CGROUPS, BootedHost, BootedLan
+from booted import WRITABLE_CGROUPS, BootedHost, BootedLan
 from customers import HTTP, HTTPS, Customers, Entrance
 
 from meshctl.lab import wires
+from tests.support import manual
 
-GUIDE = manual.sections((ROOT / "docs/start/compose.md").read_text())
-ADDITIONS = manual.sections((ROOT / "docs/start/compose-additions.md").read_text())
-BY_HAND = manual.sections((ROOT / "docs/start/compose-by-hand.md").read_text())
+GUIDE = manual.sections(manual.page("docs/start/compose.md"))
+ADDITIONS = manual.sections(manual.page("docs/start/compose-additions.md"))
+BY_HAND = manual.sections(manual.page("docs/start/compose-by-hand.md"))
 FOLDER = "/opt/shop"
 PACKAGES = ("docker.io", "docker-compose", "openssl", "openssh-server", "rsync", "sudo")
-ORIGINAL = textwrap.dedent("".join(re.findall(r"(?m)^    .*\n", GUIDE["The application"])))
+ORIGINAL = manual.example(GUIDE["The application"], "services:")
 ENV = "DB_PASSWORD=secret\nVERSION=1"  # some editors write no final newline
 SITE_CONF = "server { listen 80; location / { proxy_pass http://api:8000; } }\n"
 ONLY_ON = {"traefik:v3.7": "host2", "prom/prometheus": "host3"}  # large images that only one host needs

@@ -4,7 +4,7 @@ import re
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
-from booted import ROOT, BootedLan, wait_for
+from booted import BootedLan, wait_for
 from bootedmesh import (
     NEXT,
     UNIT_S,
@@ -19,7 +19,7 @@ from bootedmesh import (
 )
 
 from meshctl.lab import wires
-from tests.support import releases
+from tests.support import manual, releases
 from tests.support.acceleration import accelerate, is_fast, is_silent, state, talk
 from tests.support.advice import NOTICED_S
 from tests.support.lab_services import PROTOCOLS
@@ -59,6 +59,11 @@ print(connection.recv(1) or "closed", flush=True)
 time.sleep(600)
 """
 SETTING = "\n[acceleration]\nenabled = true\n"
+FIREWALLS_PAGE = manual.page("docs/operation/firewalls.md")
+OPEN_PORTS = {
+    "firewalld": manual.lines(FIREWALLS_PAGE, "firewall-cmd"),
+    "ufw": manual.lines(FIREWALLS_PAGE, r"ufw allow \d"),
+}
 
 
 @contextmanager
@@ -162,19 +167,19 @@ def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_packag
         assert len(client.said) == answers
 
 
-@pytest.mark.parametrize(("firewall", "program"), [("firewalld", "firewall-cmd"), ("ufw", "ufw")])
-def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(packages, firewall, program):
-    page = (ROOT / "docs/operation/firewalls.md").read_text()
-    opening = re.findall(
-        rf"(?m)^    {program} (?:allow \d|--permanent --(?:add-port=7947|zone=trusted)|--reload).*", page
-    )
+@pytest.mark.parametrize("firewall", OPEN_PORTS)
+def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(packages, firewall):
     running = "for _ in $(seq 60); do firewall-cmd --state && break; sleep 1; done"
     start = "ufw --force enable" if firewall == "ufw" else running
     with ExitStack() as stack:
         lan = BootedLan(2, [firewall, "netbase"])  # firewalld needs /etc/protocols
         stack.callback(lan.remove)
         for host in lan.hosts:
-            host.sh(" &&".join(["grep 1 /proc/sys/net/bridge/bridge-nf-call-iptables", start, *opening]))
+            host.sh(
+                " &&".join(
+                    ["grep 1 /proc/sys/net/bridge/bridge-nf-call-iptables", start, *OPEN_PORTS[firewall]]
+                )
+            )
         form(lan, packages[VERSION])
         one, two = lan.hosts
         for host in lan.hosts:

@@ -3,7 +3,6 @@
 import os
 import re
 import subprocess
-import textwrap
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,19 +12,14 @@ from realdocker import IMAGE, Engine
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from tests.support import manual
 
 pytestmark = pytest.mark.long
 
 SOON_S = 25.0
-DOCS = Path(__file__).parents[2] / "docs/runtimes/docker.md"
-
-
-def documented() -> tuple[list[str], str]:
-    """Return what the page gives to ``meshctl`` to make the network, and its compose file with an image that is here."""
-    text = DOCS.read_text().partition("## Docker Compose\n")[2].partition("\n## ")[0]
-    (create,) = re.findall(r"^    host1# meshctl (network create .*)$", text, re.MULTILINE)
-    (file,) = re.findall(r"^    services:\n(?:    .*\n)+", text, re.MULTILINE)
-    return create.split(), re.sub(r"image: \w+", f"image: {IMAGE}", textwrap.dedent(file))
+SECTION = manual.sections(manual.page("docs/runtimes/docker.md"))["Docker Compose"]
+(CREATE_NETWORK,) = manual.lines(SECTION, "host1# meshctl network create")
+COMPOSE_FILE = re.sub(r"image: \w+", f"image: {IMAGE}", manual.example(SECTION, "services:"))
 
 
 class Compose:
@@ -58,12 +52,11 @@ def aliases(compose: Compose) -> list[str]:
 def composed(tmp_path: Path) -> Iterator[list[Compose]]:
     """Two engines that both know network blue."""
     file = tmp_path / "compose.yaml"
-    create, text = documented()
-    file.write_text(text)
+    file.write_text(COMPOSE_FILE)
     with ExitStack() as stack:
         lab = Lab.up(2, tmp_path / "lab")
         stack.callback(lab.down)
-        lab.hosts[0].json(*create)
+        lab.hosts[0].json(*CREATE_NETWORK.split()[2:])
         lab.hosts[1].wait_network("blue")
         engines = [Engine(host, tmp_path / "docker" / host.name) for host in lab.hosts]
         for engine in engines:

@@ -8,13 +8,12 @@ import statistics
 import subprocess
 import time
 
-import manual
 import pytest
 from booted import wait_for
 from bootedmesh import VERSION
 from movedshop import FOLDER, GUIDE, RECOVER_S, Shop, on_one_host
 
-from tests.support import dockers
+from tests.support import dockers, manual
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2700)]
 

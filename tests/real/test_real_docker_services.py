@@ -1,7 +1,6 @@
 """Labels, health and service names of real Docker containers."""
 
 import json
-import re
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -10,11 +9,15 @@ from realdocker import IMAGE, image
 
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.advice.site import advised
+from tests.support import manual
 from tests.support.advice import NOTICED_S, ends
 
 pytestmark = pytest.mark.long
 
 FOR_EVER = ("sh", "-c", "trap : TERM HUP; while :; do sleep 1; done")
+SYSCTL_WORKAROUND, HOSTS_WORKAROUND = manual.lines(
+    manual.page("docs/internals/docker.md"), r" +net\.ipv6|hosts="
+)
 
 
 @pytest.fixture(scope="module")
@@ -239,11 +242,9 @@ def test_a_label_that_is_moved_from_the_image_to_the_container_takes_effect(pair
 
 def test_the_manuals_workarounds_make_a_containers_own_name_its_ipv4_address(pair):
     here, _ = pair
-    page = (Path(__file__).parents[2] / "docs/internals/docker.md").read_text()
-    sysctl = "=".join(re.search(r"sysctls:\s+(\S+): (\S+)", page).groups())
-    edit = re.search(r"hosts=.*", page)[0]
+    sysctl = SYSCTL_WORKAROUND.strip().replace(": ", "=")
     debian = [f"--volume={each}:{each}:ro" for each in ("/usr", "/lib", "/lib64") if Path(each).exists()]
-    for flags, first in ((["--sysctl", sysctl], "true"), ([], edit)):
+    for flags, first in ((["--sysctl", sysctl], "true"), ([], HOSTS_WORKAROUND)):
         script = f"{first}; /usr/bin/hostname -i; /usr/bin/hostname -I"
         shown = here.well("run", "--rm", "--network", "blue", *debian, *flags, IMAGE, "sh", "-c", script)
         by_name, of_interface = shown.split()

@@ -7,20 +7,19 @@ import re
 import subprocess
 from contextlib import ExitStack
 
-import manual
 import pytest
 from appimages import RECIPES
-from booted import ROOT, WRITABLE_CGROUPS, BootedLan, wait_for
+from booted import WRITABLE_CGROUPS, BootedLan, wait_for
 from bootedmesh import VERSION, install, start_wireguard_go, wait_ready
 from movedshop import PACKAGES
 
 from meshctl.lab import wireguard, wires
 from meshctl.lab.homes import SITES
-from tests.support import dockers
+from tests.support import dockers, manual
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-PAGE = manual.sections((ROOT / "docs/guides/sites.md").read_text())
+PAGE = manual.sections(manual.page("docs/guides/sites.md"))
 HTTPS = PAGE["Put a Compose application behind HTTPS"]
 IMAGES = {"nginx": ("host2", "host4"), "traefik:v3.7": ("host1",)}
 RECOVER_S = 180

@@ -16,6 +16,7 @@ from realdocker import IMAGE, Engine, image
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from tests.support import manual
 from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 600)]
@@ -29,6 +30,8 @@ SRV_JOB = """\
       - names: [_80._tcp.api.blue.mesh.internal]
         refresh_interval: 1s
 """
+
+DOCUMENTED_RULES = manual.lines(manual.page("docs/guides/feeds.md"), "meshctl policy allow")
 
 
 def add_image(engine, name, program):
@@ -167,12 +170,11 @@ def test_routes_outlast_the_daemon_and_follow_changes_once_it_is_back(site):
 
 
 def test_the_documented_rules_let_an_isolated_traefik_work(site):
-    page = (CONFIGS.parent / "docs/guides/feeds.md").read_text()
     host, label = site.here.host, "meshd.service=web 80:8000 https=shop.example.com"
     site.serve(site.there, "web1", label)
     site.answers("shop.example.com", "web1")
-    for line in re.findall(r"^    meshctl (policy allow .*)$", page, re.MULTILINE):
-        host.json(*line.replace("'", "").split())
+    for line in DOCUMENTED_RULES:
+        host.json(*line.replace("'", "").split()[1:])
     host.json("policy", "isolate", "blue", "--ingress", "--egress")
     site.serve(site.here, "web2", label)
     site.answers("shop.example.com", "web1", "web2")

@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from booted import ROOT, BootedHost, base, wait_for
+from booted import BootedHost, base, wait_for
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT as LABS
 from meshctl.lab.host import Host
 from tests.lab.labtools import Attached, no_ping_is_lost
+from tests.support import manual
 from tests.support.acceleration import accelerate, is_fast, talk
 from tests.support.lab_lanaddress import ADDRESSES, wait_for_holder
 from tests.support.lab_services import set_br_netfilter
@@ -34,6 +35,8 @@ FIREWALL_CHECKS = ("other firewalls", "names")
 NEWER_NFT = """#!/bin/sh
 exec {root}/usr/bin/ld.so --library-path {libraries} {root}/usr/sbin/nft "$@"
 """
+
+OPEN_PORTS = manual.lines(manual.page("docs/operation/firewalls.md"), ".*7947")
 
 
 class Site(NamedTuple):
@@ -91,8 +94,7 @@ def attach(lab: Lab, host: Host, name: str, *flags: str) -> Attached:
 
 def documented(program: str, *, outgoing: bool = False) -> str:
     """Return the manual's commands that open meshd's ports, for incoming or for outgoing packets."""
-    lines = (ROOT / "docs/operation/firewalls.md").read_text().splitlines()
-    opening = (line for line in lines if line.startswith(f"    {program} ") and "7947" in line)
+    opening = (line for line in OPEN_PORTS if line.startswith(program))
     return "\n".join(line for line in opening if (" out " in line) == outgoing)
 
 

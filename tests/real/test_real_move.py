@@ -3,13 +3,13 @@ No confirmed order may be lost, and requests may fail only where the guide annou
 
 import re
 
-import manual
 import pytest
 from booted import BootedHost
 from bootedmesh import NEXT, VERSION, has_version
 from movedshop import BY_HAND, FOLDER, GUIDE, ORIGINAL, RECOVER_S, Shop, on_one_host
 
 from meshctl.lab.host import wait_for
+from tests.support import manual
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2700)]
 

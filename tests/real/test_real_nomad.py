@@ -1,19 +1,18 @@
 """Nomad on two hosts, with the job file of docs/runtimes/nomad.md. The first host is server and client, the second a client."""
 
 import json
-import re
 from contextlib import ExitStack
-from pathlib import Path
 
 import conda
 import pytest
 from runtimehost import runtime_host, wait_for_port
 
 from meshctl.lab.host import wait_for
+from tests.support import manual
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 600)]
 
-MANUAL = Path(__file__).parents[2] / "docs/runtimes/nomad.md"
+JOB = manual.example(manual.page("docs/runtimes/nomad.md"), 'job "shop"')
 SETTLE_S = 90
 
 BRIDGE_PLUGIN = "#!/bin/sh\necho CNI bridge plugin v1.6.0\n"
@@ -62,9 +61,8 @@ def start_agent(on):
 
 def run_job(on, name):
     """Run the manual's job on a host under another name, and return its allocation's id."""
-    job = re.search(r"```hcl\n(.*?)```", MANUAL.read_text(), re.DOTALL)[1]
     here = f'constraint {{\nattribute = "${{node.unique.name}}"\nvalue = "{on.host.name}"\n}}'
-    on("nomad job run -detach -", job.replace('job "shop" {', f'job "{name}" {{\n{here}'))
+    on("nomad job run -detach -", JOB.replace('job "shop" {', f'job "{name}" {{\n{here}'))
     wait_for(f"{name} runs", SETTLE_S, lambda: states(on, name) == ["running"])
     return api(on, f"job/{name}/allocations")[0]["ID"]
 

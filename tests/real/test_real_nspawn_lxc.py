@@ -1,15 +1,17 @@
 """The recipes of docs/runtimes/nspawn.md: a container on one host pings a name of the other host."""
 
-import re
 import shutil
-from pathlib import Path
 
 import pytest
 from runtimehost import RESOLVER, runtime_host
 
+from tests.support import manual
+
 pytestmark = pytest.mark.long
 
-MANUAL = Path(__file__).parents[2] / "docs/runtimes/nspawn.md"
+PAGE = manual.page("docs/runtimes/nspawn.md")
+NSPAWN_RECIPE = manual.example(PAGE, "ip netns add") + manual.example(PAGE, "ip netns delete")
+LXC_CONFIG = manual.example(PAGE, "lxc.net")
 ROOTFS = "/var/lib/containers/web"
 PING = "/bin/ping -c 1 -w 20 peer"
 
@@ -40,10 +42,6 @@ def on(lab, image, peer):
         yield inside
 
 
-def lines_of_manual(pattern):
-    return "\n".join(re.findall(rf"^    ({pattern}.*)$", MANUAL.read_text(), re.MULTILINE))
-
-
 def need(program, package):
     if shutil.which(program) is None:
         pytest.skip(f"needs {program}, from Debian's {package}")
@@ -51,10 +49,10 @@ def need(program, package):
 
 def test_systemd_nspawn(on):
     need("systemd-nspawn", "systemd-container")
-    recipe = lines_of_manual("(?:ip netns|meshctl|systemd-nspawn)")
     without_systemd = "--register=no --keep-unit --console=pipe"
     on.write(
-        "/run/recipe", recipe.replace("/var/lib/machines/web COMMAND", f"{ROOTFS} {without_systemd} {PING}")
+        "/run/recipe",
+        NSPAWN_RECIPE.replace("/var/lib/machines/web COMMAND", f"{ROOTFS} {without_systemd} {PING}"),
     )
     assert "1 packets received" in on(IN_OWN_CGROUP)
     assert on.endpoints() == []
@@ -64,7 +62,7 @@ def test_lxc(on):
     need("lxc-start", "lxc")
     rest = f"lxc.rootfs.path = dir:{ROOTFS}\nlxc.apparmor.profile = unconfined\nlxc.init.cmd = /bin/sh /run/ping\n"
     on.write(f"{ROOTFS}/run/ping", f"{PING} >/tmp/output 2>&1")
-    on.write("/run/lxc/web/config", f"{lines_of_manual('lxc[.]')}\n{rest}")
+    on.write("/run/lxc/web/config", LXC_CONFIG + rest)
     on.write("/run/recipe", "lxc-start --lxcpath /run/lxc --name web --foreground")
     on(IN_OWN_CGROUP)
     assert "1 packets received" in on(f"cat {ROOTFS}/tmp/output")

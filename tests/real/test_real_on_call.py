@@ -6,7 +6,6 @@ import subprocess
 import time
 from contextlib import contextmanager
 
-import manual
 import pytest
 import webtools
 from booted import wait_for
@@ -14,7 +13,7 @@ from bootedmesh import NEXT, VERSION, has_version
 from movedshop import FOLDER, GUIDE, on_one_host
 
 from meshctl.lab import wires
-from tests.support import dockers
+from tests.support import dockers, manual
 from tests.support.alerts import ALERTS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2700)]

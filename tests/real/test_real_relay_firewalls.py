@@ -6,14 +6,17 @@ import shutil
 from pathlib import Path
 
 import pytest
-from booted import ROOT, BootedHost, base
+from booted import BootedHost, base
 
 from meshctl.lab.files import ROOT as LABS
 from meshctl.lab.homes import Home
 from tests.lab.sites import answers, carries, sites, talk
+from tests.support import manual
 from tests.support.advice import ends, printed
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.remedy("relay-blocked")]
+
+OPEN_PORTS = manual.lines(manual.page("docs/operation/firewalls.md"), ".*7947")
 
 
 @pytest.fixture
@@ -39,12 +42,7 @@ def relay(tmp_path):
 
 def start(site, system, program, *before):
     """Open the ports as docs/operation/firewalls.md says, join the hosts, and return a container in each home."""
-    lines = (ROOT / "docs/operation/firewalls.md").read_text().splitlines()
-    opening = [
-        each
-        for each in lines
-        if each.startswith(f"    {program} ") and "7947" in each and " out " not in each
-    ]
+    opening = [line for line in OPEN_PORTS if line.startswith(program) and " out " not in line]
     system.sh("\n".join([*before, *opening, *["firewall-cmd --reload"] * (program == "firewall-cmd")]))
     for host in site.hosts:
         site.join(host)

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from booted import ROOT, WRITABLE_CGROUPS, BootedHost, BootedLan, wait_for
+from booted import WRITABLE_CGROUPS, BootedHost, BootedLan, wait_for
 from bootedmesh import (
     NETWORK,
     UNIT_S,
@@ -24,7 +24,7 @@ from bootedmesh import (
 )
 from realdocker import image
 
-from tests.support import dockers
+from tests.support import dockers, manual
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -33,6 +33,8 @@ DAEMON = {"storage-driver": "vfs"}  # the hosts' root file systems are overlays 
 DOCKER_S = 60.0
 SITE = "192.0.2.254"
 """The hosts' resolver, which is not there: meshd answers for it."""
+
+FIRST_COMMANDS = manual.lines(manual.page("docs/runtimes/docker.md").partition("\n## ")[0])
 
 
 @pytest.fixture(scope="module")
@@ -53,21 +55,12 @@ def lan(packages: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> 
             host.sh(f"echo nameserver {SITE} >/etc/resolv.conf")
             host.sh("systemctl daemon-reload; systemctl restart docker")
             host.sh(f'docker import -c \'CMD ["sleep","100000"]\' /root/image.tar {IMAGE}')
-            for line in documented():
+            for line in FIRST_COMMANDS:
                 host.sh(line)
             host.sh("docker update --restart always web")
         yield made
     finally:
         made.remove()
-
-
-def documented() -> list[str]:
-    """Return the first lines that docs/runtimes/docker.md has people type."""
-    block = re.search(r"(?m)(^    .*\n)+", (ROOT / "docs/runtimes/docker.md").read_text())
-    assert block is not None
-    lines = [re.sub(r" {2,}#.*", "", line.strip()) for line in block[0].splitlines()]
-    assert [line.split()[0] for line in lines] == ["meshctl", "docker"]
-    return lines
 
 
 def address(host: BootedHost) -> str:

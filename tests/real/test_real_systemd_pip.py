@@ -16,11 +16,15 @@ from booted import ROOT, WRITABLE_CGROUPS, BootedHost, BootedLan, wait_for
 from bootedmesh import NETWORK, UNIT_S, VERSION, Container, ask, install, main_pid, wait_in_sync, wait_ready
 from realdocker import image
 
+from tests.support import manual
+
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 WHEELS = "/root/wheels"
 OTHER_PYTHON = "cp -L /usr/bin/python3 /usr/local/bin/python-site; PYTHON=python-site systemd/install"
-SECTION = "## By pip"
+INSTALL_COMMANDS = manual.lines(
+    manual.sections(manual.page("docs/start/install.md"))["By pip, or from a checkout"]
+)
 
 
 @pytest.fixture(scope="module")
@@ -56,18 +60,9 @@ def host(wheels: Path, request: pytest.FixtureRequest) -> Iterator[BootedHost]:
         lan.remove()
 
 
-def documented() -> list[str]:
-    """Return docs/start/install.md's lines."""
-    text = (ROOT / "docs/start/install.md").read_text()
-    block = re.search(r"(?m)(^    .*\n)+", text[text.index(SECTION) :])
-    assert block is not None
-    return [re.sub(r" {2,}#.*", "", line.strip()) for line in block[0].splitlines()]
-
-
 def install_wheel(host: BootedHost) -> None:
-    lines = documented()
-    assert lines[-1] == "meshctl install"
-    for line in lines:  # no registry is asked from there
+    assert INSTALL_COMMANDS[-1] == "meshctl install"
+    for line in INSTALL_COMMANDS:  # no registry is asked from there
         host.sh(f"cd {WHEELS}; export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; {line}")
 
 

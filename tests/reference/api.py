@@ -11,8 +11,10 @@ INTRODUCTION = """
 Each daemon serves an HTTP API on the Unix socket `/run/meshd/api.sock`. `meshctl` uses nothing else to talk to it, and
 its `-o json` output is mostly the API's response.
 
-    curl --unix-socket /run/meshd/api.sock http://localhost/v1/networks
-    curl --unix-socket /run/meshd/api.sock http://localhost/v1/networks -d '{"name": "blue", "subnets": ["10.1.0.0/20"]}'
+```sh
+curl --unix-socket /run/meshd/api.sock http://localhost/v1/networks
+curl --unix-socket /run/meshd/api.sock http://localhost/v1/networks -d '{"name": "blue", "subnets": ["10.1.0.0/20"]}'
+```
 
 [openapi.json](openapi.json) describes every request and response in OpenAPI 3.1, and the daemon serves the same document
 at `/v1/openapi.json`. Later versions may add fields to responses. Unknown fields in a request are refused. A network's

@@ -59,7 +59,7 @@ def _sections(ctx: click.Context, tables: dict[str, Options]) -> Iterator[str]:
     yield f"## {ctx.command_path}"
     arguments = [piece for piece in command.collect_usage_pieces(ctx) if piece != command.options_metavar]
     if arguments and not isinstance(command, click.Group):
-        yield "    " + " ".join([ctx.command_path, *arguments])
+        yield _text_block(" ".join([ctx.command_path, *arguments]))
     yield from map(_paragraph, inspect.cleandoc(command.help or "").partition("\f")[0].split("\n\n"))
     records = [
         param.get_help_record(ctx)
@@ -100,9 +100,13 @@ def _extract_shared_options(options: Options, tables: dict[str, Options]) -> str
     return ""
 
 
+def _text_block(text: str) -> str:
+    return f"```text\n{text}\n```"
+
+
 def _paragraph(text: str) -> str:
     """Wrap a paragraph of help. One that click leaves unwrapped becomes a code block."""
     if text.lstrip().startswith("\b"):
-        return textwrap.indent(textwrap.dedent(text.partition("\n")[2]), "    ")
+        return _text_block(textwrap.dedent(text.partition("\n")[2]))
     escaped = re.sub(r"\s+", " ", text).replace("*", r"\*")
     return textwrap.fill(escaped, 120, break_on_hyphens=False, break_long_words=False)

@@ -1,6 +1,6 @@
 """Reads the examples of the manual, and types their commands as printed.
 
-A long test should read its examples at module level. Its collection in `make test` then fails if one is missing.
+A long test should read its examples at module level. CI collects all tests, and so notices a missing example.
 """
 
 import re

@@ -11,6 +11,7 @@ from meshd.config import Settings
 from meshd.core.state.networks.request import OPTIONS
 from tests.offered import lists
 from tests.offered.commands import understood
+from tests.support import manual
 
 ROOT = Path(__file__).parents[2]
 MANUAL = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/**/*.md"))]
@@ -23,6 +24,7 @@ PLACEHOLDERS = {
     "PID": "1",
     "PORT": "80",
     "$LXC_PID": "1",
+    "meshd-secret.json": "-",
 }
 """What stands for a value that a command checks; other words in capitals are names to it."""
 
@@ -32,8 +34,8 @@ pages = pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
 def shown(page: Path) -> list[str]:
     """Return the command lines of meshctl that a page has in its examples and between backquotes."""
     text = page.read_text()
-    blocks = re.findall(r"(?m)^ {4,}.*$", text)
-    quoted = re.findall(r"`([^`\n]+)`", re.sub(r"(?m)^ {4,}.*$", "", text))
+    blocks = "".join(manual.examples(text)).splitlines()
+    quoted = re.findall(r"`([^`\n]+)`", text)
     lines = [
         re.sub(r" {2,}#.*| \.\.\.| &$| > \S+$| \| (kubectl|grep) .*", "", each) for each in (*blocks, *quoted)
     ]
@@ -52,6 +54,15 @@ def test_every_command_line_is_understood(page: Path) -> None:
         assert only_named or understood(shlex.join(words)), line
 
 
+@pytest.mark.parametrize("page", sorted({*MANUAL, *ROOT.glob("*.md")}), ids=lambda page: page.name)
+def test_every_code_block_is_fenced_and_names_its_language(page: Path) -> None:
+    if page.name in ("README.md", "tutorial.md"):
+        pytest.skip("not fenced yet")
+    for block in manual.blocks(page.read_text()):
+        assert block.language, block.code
+        assert block.language == "console" or not manual.PROMPT.match(block.code), block.code
+
+
 @pages
 def test_every_setting_exists(page: Path) -> None:
     known = {table.name: msgspec.structs.fields(table.type) for table in msgspec.structs.fields(Settings)}
@@ -60,7 +71,7 @@ def test_every_setting_exists(page: Path) -> None:
 
 
 def test_every_driver_option_is_explained() -> None:
-    text = (ROOT / "docs/guides/networks.md").read_text() + (ROOT / "docs/guides/lan.md").read_text()
+    text = manual.page("docs/guides/networks.md") + manual.page("docs/guides/lan.md")
     assert [key for key in OPTIONS if f"{key}=" not in text] == []
 
 

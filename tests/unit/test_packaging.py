@@ -15,6 +15,7 @@ from meshctl.main import COMMANDS
 from meshd.__main__ import EXIT_LEFT
 from meshd.config import Settings, parse
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
+from tests.support import manual
 
 ROOT = Path(__file__).parents[2]
 CONFIG = ROOT / "configs" / "meshd.toml"
@@ -188,7 +189,7 @@ def test_every_command_that_a_document_names_exists(document: str) -> None:
     text = (ROOT / document).read_text()
     named = set(re.findall(r"meshctl(?: -o json)? ([a-z]+)", text))
     assert named <= set(COMMANDS)
-    targets = set(re.findall(r"(?m)(?:`|^    )make ([a-z0-9-]+)", text))
+    targets = set(re.findall(r"(?m)(?:`|^ *)make ([a-z0-9-]+)", text))
     assert targets <= set(re.findall(r"(?m)^([a-z0-9-]+):", (ROOT / "Makefile").read_text()))
 
 
@@ -209,7 +210,7 @@ def test_what_a_page_for_engineers_names_is_there(document: str) -> None:
 
 
 def test_the_map_has_every_room() -> None:
-    (drawn,) = re.findall(r"(?s)^```\n(meshd/\n.*?)^```", (ROOT / "ARCHITECTURE.md").read_text(), re.M)
+    drawn = manual.example(manual.page("ARCHITECTURE.md"), "meshd/\n")
     rooms = {path.parent.name for path in (ROOT / "meshd").glob("*/__init__.py")}
     assert set(re.findall(r"(?m)^  (\w+)/", drawn)) == rooms
 

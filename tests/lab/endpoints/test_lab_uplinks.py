@@ -8,6 +8,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from tests.lab.labtools import Attach, NewNetwork
+from tests.support import manual
 from tests.support.published import BOTH, V4, V6, asked, explained, served, server_in
 from tests.support.uplinks import CLIENT, SECOND, second_uplink, sh
 
@@ -23,6 +24,8 @@ print("ready", flush=True)
 while True:
     sock.sendto(b"x" * 1400, sock.recvfrom(100)[1])
 """
+
+DOCUMENTED_RULE = manual.example(manual.page("docs/guides/routing.md"), "table inet uplinks")
 
 
 @pytest.fixture
@@ -61,12 +64,11 @@ def test_the_documented_rule_serves_a_default_route_over_both_uplinks(
     lab1: Lab, client: str, attach: Attach, new_network: NewNetwork
 ) -> None:
     host = lab1.hosts[0]
-    manual = (Path(__file__).parents[3] / "docs/guides/routing.md").read_text().splitlines()
     web = attach(host, new_network("-d", "bridge"), *PUBLISH)
     first = wires.address(wires.GATEWAY_NUMBER)
     sh(host.ns, f"echo 1 >/proc/sys/net/ipv4/fib_multipath_hash_policy; ip route add {CLIENT[0]} "
                 f"nexthop via {first} nexthop via 198.51.100.254")  # fmt: skip
-    sh(host.ns, "\n".join(line for line in manual if line.startswith("    nft") and "uplinks" in line))
+    sh(host.ns, DOCUMENTED_RULE)
     with served(web):
         assert asked(client, *[("tcp", SECOND[0], 8080)] * 12, seconds=2) == [CLIENT[0]] * 12
     sh(host.ns, f"nft delete table inet uplinks; ip route delete {CLIENT[0]}")

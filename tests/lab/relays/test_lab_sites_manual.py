@@ -6,7 +6,6 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
@@ -15,27 +14,20 @@ from meshctl.lab.cluster import HOST_VARIABLE
 from meshctl.lab.host import wait_for
 from tests.lab.capture import Capture
 from tests.lab.sites import RESUMES_S, carries, complaints, sites, talk
+from tests.support import manual
 from tests.support.advice import ends
 from tests.support.sockets import Server, ask
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/guides/sites.md").read_text() + (ROOT / "docs/internals/routing.md").read_text()
+PAGE = manual.page("docs/guides/sites.md") + manual.page("docs/internals/routing.md")
 INSPECTS = re.compile("members|curl|trace")  # these commands may be repeated until the hosts have caught up
-
-
-class Command(NamedTuple):
-    machine: str
-    line: str
-    output: list[str]
-
-
-def commands(*headings: str) -> list[Command]:
-    sections = [PAGE.partition(f"## {heading}\n")[2].partition("\n## ")[0] for heading in headings]
-    assert all(sections)
-    found = re.findall(r"(?m)^    (\w+)[#$] (.*)\n((?:    (?!\w+[#$] ).*\n)*)", "".join(sections))
-    return [Command(machine, line, comparable(output)) for machine, line, output in found]
+SECTIONS = manual.sections(PAGE)
+JOIN = manual.steps(SECTIONS["Join the hosts"])
+CONNECT_AND_PUBLISH = manual.steps(SECTIONS["Connect containers"] + SECTIONS["Publish a service from home"])
+PRIVATE_LAN = manual.steps(SECTIONS["Use a private LAN between servers"])
+FIXED_ADDRESS = manual.steps(SECTIONS["Give containers a fixed outgoing address"])
+LAB_COMMANDS = manual.lines(PAGE, "meshctl lab ")
 
 
 def comparable(output: str) -> list[str]:
@@ -46,15 +38,17 @@ def comparable(output: str) -> list[str]:
 def prints(argv, environment, expected):
     done = subprocess.run(argv, env=environment, capture_output=True, text=True, check=False, timeout=120)
     print(argv[-1], done.stdout, done.stderr)
-    return done.stdout + " " if not done.returncode and {*expected} <= {*comparable(done.stdout)} else ""
+    return (
+        done.stdout + " "
+        if not done.returncode and {*comparable(expected)} <= {*comparable(done.stdout)}
+        else ""
+    )
 
 
 def test_the_walk_through(tmp_path):
     with sites(tmp_path, bare=True) as site:
         token = ""
-        for machine, line, expected in commands(
-            "Join the hosts", "Connect containers", "Publish a service from home"
-        ):
+        for machine, line, expected in JOIN + CONNECT_AND_PUBLISH:
             host = site.hosts[0] if machine == "client" else site.lab.host(machine)
             shell = ("sh", "-c", line.replace("TOKEN", token).removesuffix(" &"))
             argv = [*wires.netns_prefix(site.lab.lan), *shell] if machine == "client" else host.argv(*shell)
@@ -75,17 +69,17 @@ def test_the_walk_through(tmp_path):
 
 
 def test_the_lab_has_the_hosts_of_the_page(tmp_path):
-    up, members, down = (line.split() for line in re.findall(r"(?m)^    meshctl (lab .*)", PAGE))
+    up, members, down = (line.split()[1:] for line in LAB_COMMANDS)
     folder = ("--dir", str(tmp_path / "lab"))
 
-    def run(words, expected=()):
+    def run(words, expected=""):
         return prints(
             [str(Path(sys.executable).with_name("meshctl")), *words[:2], *folder, *words[2:]], None, expected
         )
 
     try:
         assert run(up)
-        shown = next(each.output for each in commands("Join the hosts") if "members" in each.line)
+        shown = next(each.shown for each in JOIN if "members" in each.line)
         wait_for("the members of the page", RESUMES_S, lambda: run(members, shown))
         lab = json.loads((tmp_path / "lab/lab.json").read_text())["id"]
     finally:
@@ -102,8 +96,8 @@ def servers(tmp_path):
         yield site, pair
 
 
-def follow(site, heading):
-    for machine, line, _ in commands(heading):
+def follow(site, steps):
+    for machine, line, _ in steps:
         done = site.lab.host(machine.replace("server", "host")).run("sh", "-c", line)
         assert not done.returncode, done.stderr
 
@@ -114,7 +108,7 @@ def test_the_routes_move_the_traffic_to_the_private_lan(servers, tmp_path):
     wires.batch(one.ns, [f"link add eth1 type veth peer name eth1 netns {other.ns}"])
     for host in site.hosts:
         wires.batch(host.ns, [f"addr add 172.16.0.{host.number}/24 dev eth1", "link set eth1 up"])
-    follow(site, "Use a private LAN between servers")
+    follow(site, PRIVATE_LAN)
     with site.cut(one, other), Capture(one.ns, "eth1", "udp port 17947", tmp_path / "private") as capture:
         talk(*pair)
         assert carries(*pair)
@@ -132,7 +126,7 @@ def test_the_rule_gives_one_servers_containers_a_fixed_address(servers):
             return [ask(each.ns, "192.0.2.254", 8000)[1] for each in pair]
 
         assert seen() == ["192.0.2.1", "192.0.2.2"]
-        follow(site, "Give containers a fixed outgoing address")
+        follow(site, FIXED_ADDRESS)
         assert seen() == ["192.0.2.10", "192.0.2.2"]
     assert carries(*pair)
     assert complaints(*site.hosts) == []

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab.sites import TWO_SERVERS, sites
+from tests.support import manual
 from tests.support.lab_lanaddress import (
     ADDRESSES,
     MOVED_S,
@@ -38,6 +38,7 @@ from tests.support.sockets import Server, ask
 V4, V6 = ADDRESSES
 FLAGS = [f"--lan-address={ip}" for ip in ADDRESSES]
 CLIENTS = [wires.address(wires.GATEWAY_NUMBER, family) for family in (4, 6)]
+PROVIDER_SCRIPT = manual.example(manual.page("docs/internals/lan-address.md"), "assign-floating-ip")
 
 
 @pytest.fixture
@@ -331,8 +332,7 @@ def test_an_address_that_a_provider_routes_is_held_by_a_host_with_a_route_for_it
 
 @pytest.mark.long
 def test_the_manuals_script_calls_the_provider_only_on_the_holder(lab3, holder, tmp_path):
-    page = (Path(__file__).parents[3] / "docs/internals/lan-address.md").read_text()
-    script = re.search(r"(?m)^    address=.*\n(    .*\n)+", page)[0].replace("203.0.113.7", V4)
+    script = PROVIDER_SCRIPT.replace("203.0.113.7", V4)
     calls = tmp_path / "calls"
 
     @contextmanager

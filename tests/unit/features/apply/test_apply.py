@@ -1,8 +1,6 @@
 """`apply` and `export`, on hosts in memory."""
 
-import re
 import threading
-from pathlib import Path
 
 import pytest
 
@@ -13,11 +11,12 @@ from meshd.features.policy.manifest import section
 from meshd.features.policy.model import requests
 from meshd.model import Kind
 from tests.lab.labtools import long_except
+from tests.support import manual
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite, file
 
-MANUAL = (Path(__file__).parents[4] / "docs/guides/apply.md").read_text()
-EXAMPLE = re.search(r"```toml\n(.*?)```", MANUAL, re.DOTALL)[1]
+MANUAL = manual.page("docs/guides/apply.md")
+EXAMPLE = manual.example(MANUAL, "version = 1")
 BLUE = '[network.blue]\nsubnets = "10.1.0.0/24"\n'
 
 EVERYTHING = """
@@ -75,13 +74,13 @@ async def test_the_manuals_example_prints_what_the_manual_says_and_a_second_run_
     applied = await site.apply(EXAMPLE)
     assert applied == {**dry, "dry_run": False}
     printed = [f"+ {each['kind']} {each['name']}: {each['detail']}" for each in applied["changes"]]
-    assert printed == re.findall(r"^    (\+ .*)", MANUAL, re.MULTILINE)
+    assert printed == manual.lines(MANUAL, r"\+ ")
     written = len(site.cluster.disk.batches)
     assert not changes(await site.apply(EXAMPLE, prune=True))
     assert len(site.cluster.disk.batches) == written
     assert (applied["tests"], applied["warnings"]) == (
         0,
-        re.findall(r"^    warning: (.*)", MANUAL, re.MULTILINE)[:2],
+        [line.removeprefix("warning: ") for line in manual.lines(MANUAL, "warning: ")][:2],
     )
     for name in ("web", "db"):
         await site.run(name, network="shop", app=name)
