@@ -39,7 +39,7 @@ class Compose:
 
     def up(self, service: str, *flags: str) -> list[str]:
         """Bring a service up, and return its containers."""
-        self("up", "-d", *flags, service)
+        self("up", "-d", "--no-deps", *flags, service)
         return self("ps", "-q", service).split()
 
 

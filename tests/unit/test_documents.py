@@ -37,7 +37,7 @@ def shown(page: Path) -> list[str]:
     blocks = "".join(manual.examples(text)).splitlines()
     quoted = re.findall(r"`([^`\n]+)`", text)
     lines = [
-        re.sub(r" {2,}#.*| \.\.\.| &$| > \S+$| \| (kubectl|grep) .*", "", each) for each in (*blocks, *quoted)
+        re.sub(r" {2,}#.*| \.\.\.| &$| > ?\S+| \| (kubectl|grep) .*", "", each) for each in (*blocks, *quoted)
     ]
     lines = [part.replace("meshctl -o json ", "meshctl ") for each in lines for part in each.split(" && ")]
     return [found[0] for each in lines if (found := re.search(r"\bmeshctl [a-z].*", each))]
@@ -61,6 +61,12 @@ def test_every_code_block_is_fenced_and_names_its_language(page: Path) -> None:
     for block in manual.blocks(page.read_text()):
         assert block.language, block.code
         assert block.language == "console" or not manual.PROMPT.match(block.code), block.code
+
+
+@pages
+def test_no_example_serves_the_working_folder(page: Path) -> None:
+    for command in re.findall(r"-m http\.server.*", "".join(manual.examples(page.read_text()))):
+        assert "-d $(mktemp -d)" in command
 
 
 @pages

@@ -14,6 +14,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attach, NewNetwork, long_except, released_package
+from tests.support import manual
 from tests.support.published import (
     BOTH,
     LAN_V4,
@@ -592,3 +593,21 @@ def test_an_endpoint_that_the_kernel_gives_no_guard_is_not_attached(
     assert host.json("attach", *flags)["ips"][0].partition("/")[0] == wanted
     host.json("detach", network, "--netns", f"/run/netns/{ns}")
     wires.ip("netns", "del", ns)
+
+
+def test_the_manuals_web_server_publishes_no_file_of_the_working_folder(
+    lab2: Lab, new_network: NewNetwork, tmp_path: Path
+) -> None:
+    host = lab2.hosts[0]
+    line = manual.example(manual.page("docs/guides/networks.md"), "--publish").replace("blue", new_network())
+    (tmp_path / "secret").touch()
+    shell = host.argv("sh", "-c", f"cd {tmp_path} && exec {line}")
+    fetch = f"from urllib.request import urlopen; print(urlopen('http://{V4}:8080/', timeout=10).read())"
+    client = [*wires.netns_prefix(lab2.lan), "env", "no_proxy=*", sys.executable, "-c", fetch]
+
+    with subprocess.Popen(shell, env=host.environment() | {"TMPDIR": str(tmp_path)}) as server:
+        try:
+            wait_for("the server answers", 60, lambda: subprocess.call(client) == 0)
+            assert b"secret" not in subprocess.check_output(client)
+        finally:
+            server.terminate()
