@@ -114,8 +114,8 @@ def test_options_are_honoured(on):
 @pytest.mark.parametrize(
     ("flag", "error"),
     [
-        ("-o encrypted=true", "its option encrypted is not set, not true"),
-        ("--internal", "it is not internal"),
+        ("-o encrypted=true", "option encrypted is no, not yes"),
+        ("--internal", "internal is no, not yes"),
         ("--dns 192.0.2.53", "does not support --dns"),
         ("--interface-name br7", "does not support --interface-name"),
         ("--ipam-driver dhcp", "does not support --ipam-driver dhcp"),

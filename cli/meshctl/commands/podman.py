@@ -5,21 +5,21 @@ No flag is silently ignored. An existing network must match only the settings th
 
 import ipaddress
 import shlex
-from collections.abc import Iterator
 from typing import Any
 
 from meshctl import switches
 from meshctl.client import Client
 from meshctl.errors import Failed, NotFound
+from meshctl.matching import network_differences
 
 TEXT_OPTIONS = ("driver", "parent", "mode")
 NUMBER_OPTIONS = ("mtu", "vni")
 SWITCH_OPTIONS = ("host-access", "broadcast")
+FLAG_OPTIONS = (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS)  # flags of `meshctl network create`
 DOCKER_MTU = "com.docker.network.driver.mtu"  # the name of the MTU option in Compose files
 LOCAL_OPTIONS = ("network", "metric")  # options that only podman stores; the cluster does not see them
 
 SWITCHES = {"": True, **switches.WORDS}
-OPTION_DEFAULTS = {"default-route": "yes", "check-subnet": "yes"}  # all other yes/no options default to no
 METRIC_MAX = 2**31
 
 
@@ -39,9 +39,10 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
         _check_routes(wanted, request["subnets"])
         found = _post_network(client, request)
     else:
-        if differences := [*_network_differences(found, request)]:
+        given = [key for key in FLAG_OPTIONS if key.replace("-", "_") in request]
+        if differences := network_differences(client, request, given):
             raise Failed(
-                f"network {name} exists, but {'; '.join(differences)}; nothing was changed",
+                f"network {name} exists with other settings: {'; '.join(differences)}; nothing was changed",
                 "omit the differing settings to join the network as it is, or choose another name",
             )
         _check_routes(wanted, found["subnets"])
@@ -121,38 +122,8 @@ def _post_network(client: Client, request: dict[str, Any]) -> Any:
     except Failed as error:
         # The daemon's hint for an unknown option names meshctl's flags. List podman's options instead.
         if error.choices:
-            more = (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS, *LOCAL_OPTIONS)
-            error.hint = f"known: {', '.join((*error.choices, *more))}"
+            error.hint = f"known: {', '.join((*error.choices, *FLAG_OPTIONS, *LOCAL_OPTIONS))}"
         raise
-
-
-def _network_differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str]:
-    """Yield each difference between an existing network and the request."""
-    for key in ("subnets", "gateways"):
-        for text in request[key]:
-            if text not in found[key]:
-                yield f"it has {', '.join(found[key])} and not {text}"
-    if request["internal"] and not found["internal"]:
-        yield "it is not internal"
-    if request["ipv6"] and not any(":" in cidr for cidr in found["subnets"]):
-        yield "it has no IPv6 subnet"
-    actual = {**OPTION_DEFAULTS, **found.get("options", {})}
-    for key, value in request["options"].items():
-        if _normalize_option_value(value) != _normalize_option_value(actual.get(key, "no")):
-            yield f"its option {key} is {actual.get(key, 'not set')}, not {value or 'yes'}"
-    for key in (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS):
-        field = key.replace("-", "_")
-        if field in request and request[field] != (value := found.get(field, actual.get(key, "not set"))):
-            yield f"its {key} is {_value_text(value)}, not {_value_text(request[field])}"
-
-
-def _normalize_option_value(value: str) -> bool | set[str]:
-    """Make an option's value comparable: convert yes/no to a bool, and a comma-separated list to a set."""
-    return SWITCHES.get(value.lower(), {word.strip() for word in value.split(",")})
-
-
-def _value_text(value: object) -> str:
-    return ("yes" if value else "no") if isinstance(value, bool) else str(value)
 
 
 def _check_routes(wanted: dict[str, Any], subnets: list[str]) -> None:

@@ -12,6 +12,7 @@ from meshctl.compose.project import Project, inspect
 from meshctl.compose.survey import Survey
 from meshctl.errors import Failed, NotFound
 from meshctl.listing import Record
+from meshctl.matching import network_differences
 from meshctl.report import warn
 
 PROJECT_LABEL = "meshd.compose.project"  # marks a network that `up` created, and that `down` may remove
@@ -85,7 +86,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
                 raise Failed(f"network {key}: {error}; nothing was changed", hint) from None
             request["labels"][PROJECT_LABEL] = project.name
             if existing := find_cluster_network(client, request["name"]):
-                _check_existing_network(existing, request, fixed)
+                _check_existing_network(client, existing, request, fixed)
         else:
             continue
         is_current = bound == request["name"] and not dockercli.is_network_obsolete(client, present)
@@ -208,22 +209,11 @@ def _unreserved_fixed_addresses(existing: Record, fixed: list[str]) -> list[str]
     return [each for each in fixed if any(ip_address(each) in block for block in automatic)]
 
 
-def _check_existing_network(existing: Record, request: Record, fixed: list[str]) -> None:
-    equal = {
-        "driver": existing["driver"] == "overlay",
-        "subnets": {*request["subnets"]} <= {*existing["subnets"]},
-        "gateways": {*map(ip_address, request["gateways"])} <= {*map(ip_address, existing["gateways"])},
-        "aux_addresses": {*map(ip_address, request["exclude"])} <= {*map(ip_address, existing["exclude"])},
-        "IPv6": not request["ipv6"] or any(":" in each for each in existing["subnets"]),
-        "internal": request["internal"] == existing["internal"],
-        "MTU": request["mtu"] in (None, existing["mtu"]),
-        "encryption": request["options"].items() <= existing["options"].items(),
-        "the range for automatic addresses": not _unreserved_fixed_addresses(existing, fixed),
-    }
-    if differing := [name for name, same in equal.items() if not same]:
-        what = (
-            f"the cluster's network {existing['name']} differs from the "
-            f"project's in {format_names(differing)}"
-        )
+def _check_existing_network(client: Client, existing: Record, request: Record, fixed: list[str]) -> None:
+    differing = network_differences(client, request, ["driver", "exclude", "internal", "mtu"])
+    if exposed := _unreserved_fixed_addresses(existing, fixed):
+        differing.append(f"the range for automatic addresses includes {format_names(exposed)}")
+    if differing:
+        what = f"the cluster's network {existing['name']} differs from the project's: {'; '.join(differing)}"
         rm = f"if the network is still there after that: meshctl network rm {existing['name']}"
         raise Failed(f"{what}; nothing was changed", f"{RECREATE}\n{rm}")

@@ -18,6 +18,7 @@ from meshd.core.plan.publish import PublishedPortRange, parse_skipping_unknown
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.state.networks.request import option_value
 from meshd.model import Endpoint, Network
 
 VNI_BYTES = 3
@@ -85,7 +86,7 @@ def isolates_ports(network: Network) -> bool:
     network are dropped (set ``apart``), unless they go to a published port. With br_netfilter, even a
     neighbour's published port is unreachable, because the bridge does the translation.
     """
-    return network.driver == "bridge" and network.options.get("isolate-ports") == "yes"
+    return network.driver == "bridge" and option_value(network.options, "isolate-ports") == "yes"
 
 
 def allowed_source_elements(

@@ -32,6 +32,7 @@ from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.plan.publish import parse_skipping_unknown
 from meshd.core.plan.reserved_numbers import CONTAINER_RULE_PRIORITIES, FIRST_CONTAINER_TABLE
 from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.core.state.networks.request import option_value
 from meshd.model import Endpoint, Network, text_ip
 
 QUERIES, SERVERS, SPECIFIC, OWN = CONTAINER_RULE_PRIORITIES
@@ -79,7 +80,7 @@ class Way(msgspec.Struct, frozen=True):
 
 def has_default_route(network: Network) -> bool:
     """Return whether a network gives its endpoints a default route."""
-    return not network.internal and network.options.get("default-route") != "no"
+    return not network.internal and option_value(network.options, "default-route") != "no"
 
 
 def source_routes(

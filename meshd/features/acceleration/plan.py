@@ -17,9 +17,9 @@ from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.network_state import DesiredNetworkState
 from meshd.core.plan.objects import BridgePortFlags, FdbKey, FdbTarget
 from meshd.core.plan.view import View
-from meshd.core.state.networks import allowed, routed, vips
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.networks.request import OPTIONS
 from meshd.model import Endpoint, EndpointId, Network, NetworkId
 
 Handle = str | bytes
@@ -39,7 +39,7 @@ EXCLUDING = {
 A local backend uses it only with local endpoints, because the caller's host translates a call to a service.
 """
 
-_HARMLESS_OPTIONS = {"default-route", allowed.OPTION, routed.OPTION, vips.OPTION}
+_HARMLESS_OPTIONS = {key for key, option in OPTIONS.items() if option.accelerated}
 _PLAIN_PORTS = (BridgePortFlags(), BridgePortFlags(hairpin=True))
 
 

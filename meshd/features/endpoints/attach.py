@@ -22,6 +22,7 @@ from meshd.core.state.addresses.singles import Allocation, address_reuse_key, to
 from meshd.core.state.attachments import namespace_and_ifname
 from meshd.core.state.networks import allowed
 from meshd.core.state.networks.lan import LAN_DRIVERS, driver_with_article, is_ipvlan_l3
+from meshd.core.state.networks.request import OPTIONS
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.features.addresses import former, per_family, space
 from meshd.features.addresses.former import FormerAddresses
@@ -85,7 +86,7 @@ async def attach(ctx: EndpointContext, checked: CheckedRequest) -> AttachedEndpo
         await firstsync.wait_until_attach_allowed(cluster, network)
         await encryption.require_wireguard_support(cluster, facts)
         check_bridge_port_limit(cluster, network.id, facts.name, facts.driver)
-        if checked.allow and facts.driver not in allowed.DRIVERS:
+        if checked.allow and facts.driver not in OPTIONS[allowed.OPTION].drivers:
             message = (
                 f"allow: {driver_with_article(facts.driver)} network like "
                 f"{facts.name} is not filtered by meshd"

@@ -133,7 +133,7 @@ def lost_fields_from_request(cluster: Cluster, item: Item, request: NetworkReque
         what = (
             f"network {recovered.placeholder_name(item.id)} already has that subnet, "
             "with different settings: "
-            f"{'; '.join(differing)}"
+            f"{'; '.join(differing.values())}"
         )
         raise Conflict(f"{what}; nothing was changed", "request the same settings, or choose another subnet")
     AddressLayout.build(item.id, named)

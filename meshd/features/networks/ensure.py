@@ -62,12 +62,10 @@ async def ensure_network(
         ):
             there = first
             new = False
-    differing = [] if new else differences(networks.settings_from_record(there), request)
+    differing = {} if new else differences(networks.settings_from_record(there), request)
     if differing:
-        what = (
-            f"network {request.name} already exists with different settings: {'; '.join(differing)}; "
-            "nothing was changed"
-        )
+        listed = "; ".join(differing.values())
+        what = f"network {request.name} already exists with different settings: {listed}; nothing was changed"
         raise Conflict(what, f"choose another name, or use the existing network: id {there.id.hex()}")
     return there, new
 

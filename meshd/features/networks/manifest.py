@@ -246,7 +246,7 @@ def _needed_updates(network: Network, request: NetworkRequest, *, prune: bool) -
         msgspec.structs.replace(network, subnets=initial, labels=request.labels), request
     ):
         raise Conflict(
-            f"network {network.name} exists with other settings: {'; '.join(differing)}",
+            f"network {network.name} exists with other settings: {'; '.join(differing.values())}",
             "only labels and added subnets can change: copy the settings from meshctl export",
         )
     updates = []

@@ -1,13 +1,23 @@
 """The API's routes for networks."""
 
+import msgspec
+
+from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.networks import update, views
+from meshd.features.networks import networks, update, views
 from meshd.features.networks.ensure import ensure_network
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.views import NetworkDetail, NetworkShape
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.http.route import CreateResult, RequestContext, Route
+
+
+class NetworkComparison(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A request, and the names of the settings to compare, such as ``host-access`` or ``option vip``."""
+
+    request: NetworkRequest
+    only: list[str]
 
 
 async def _list_networks(cluster: Cluster, call: RequestContext) -> list[NetworkShape]:
@@ -30,6 +40,13 @@ async def _get_network(cluster: Cluster, call: RequestContext) -> NetworkDetail:
     return views.network_detail_by_name(cluster, call.path_value)
 
 
+async def _compare_network(cluster: Cluster, call: RequestContext, body: NetworkComparison) -> list[str]:
+    """List the settings in which a network differs from a request. Nothing is changed."""
+    item = networks.find_by_name_or_id(cluster, call.path_value)
+    network = msgspec.structs.replace(networks.settings_from_record(item), mtu=networks.mtu(cluster, item))
+    return [*differences(network, body.request, body.only).values()]
+
+
 async def _update_network(
     cluster: Cluster, grant_requests: GrantRequests, call: RequestContext, body: update.NetworkUpdate
 ) -> NetworkDetail:
@@ -43,5 +60,6 @@ ROUTES = (
     Route("GET", "/v1/networks", _list_networks),
     Route("POST", "/v1/networks", _create_network, "network-create"),
     Route("GET", "/v1/networks/{network}", _get_network),
+    Route("POST", "/v1/networks/compare/{network}", _compare_network),
     Route("PATCH", "/v1/networks/{network}", _update_network, "network-update"),
 )

@@ -19,6 +19,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state import edits
 from meshd.core.state.networks.lan import user_options
+from meshd.core.state.networks.matching import is_option_equal
 from meshd.core.state.store import Change
 from meshd.errors import MeshdError, Unavailable
 from meshd.features.networks import twins
@@ -398,7 +399,8 @@ def _differing_settings(twin: Network, keeper: Network) -> list[str]:
     """List the settings in which a merged twin differed from its keeper, except automatic ones."""
     fields = ("driver", "internal", "host_access", "broadcast", "ip_range", "exclude")
     found = [field.replace("_", "-") for field in fields if getattr(twin, field) != getattr(keeper, field)]
-    return found + sorted({key for key, _ in user_options(twin).items() ^ user_options(keeper).items()})
+    keys = sorted(user_options(twin) | user_options(keeper))
+    return found + [key for key in keys if not is_option_equal(key, twin.options, keeper.options)]
 
 
 def _announce_merge(cluster: Cluster, change: Change) -> None:

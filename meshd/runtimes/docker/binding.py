@@ -23,7 +23,6 @@ from meshd.core.state.networks.docker import (
     LABEL,
     SHORT_ID,
     CreateArguments,
-    check_driver_and_options,
     check_settings_match,
     read,
     record_id,
@@ -233,7 +232,6 @@ async def bind_docker_network(
             there = find_network_by_subnets(cluster, asked.subnets)
             if there is not None:
                 check_settings_match(networks.settings_from_record(there), wanted)
-                check_driver_and_options(networks.settings_from_record(there), asked, wanted.options)
             item = there or await networks.create_network(cluster, asked)
         try:
             await _store_binding(endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())

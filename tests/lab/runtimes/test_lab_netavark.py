@@ -161,7 +161,7 @@ def test_what_cannot_be_done_is_said_as_netavark_reads_it(lab2: Lab, plugin: Plu
     subnet = {"subnet": "10.77.0.0/24", "gateway": "10.77.0.1"}
     assert plugin(host, "create", **network("taken", subnets=[subnet]))[0] == 0
     code, answer = plugin(host, "create", **network("taken", subnets=[{"subnet": "10.78.0.0/24"}]))
-    assert (code, "exists, but it has 10.77.0.0/24" in answer["error"]) == (1, True)
+    assert (code, "subnet is 10.77.0.0/24" in answer["error"]) == (1, True)
     code, answer = plugin(host, "setup", "/run/netns/nosuch", **container("x", network("taken")))
     assert (code, "/run/netns/nosuch does not exist" in answer["error"]) == (1, True)
     code, answer = plugin(host, "setup", "/run/netns/nosuch", nonsense=True)

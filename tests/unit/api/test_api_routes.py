@@ -51,7 +51,7 @@ def left(monkeypatch):
     return left
 
 
-LOOKS = ("/v1/trace", "/v1/ping")
+LOOKS = ("/v1/trace", "/v1/ping", "/v1/networks/compare/{network}")
 """They take a question as their body, and change nothing that lasts."""
 
 

@@ -9,6 +9,7 @@ from meshd.core.plan.host.bridges import Nic
 from meshd.core.plan.kerneloptions import OPTIONS
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.lan import is_ipvlan_l3, mode_of
+from meshd.core.state.networks.request import option_value
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Network
 
@@ -72,7 +73,7 @@ def _describe_subnet_mismatch(asked: ParentRequest) -> str:
 
     A family is not checked if the parent has no address of that family.
     """
-    if asked.network.options.get("check-subnet") == "no" or is_ipvlan_l3(asked.network):
+    if option_value(asked.network.options, "check-subnet") == "no" or is_ipvlan_l3(asked.network):
         return ""
     held = [ipaddress.ip_interface(text) for text in asked.parent.addresses]
     for subnet in asked.network.subnets:

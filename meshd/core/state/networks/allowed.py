@@ -12,8 +12,6 @@ from collections.abc import Iterable, Mapping
 from meshd.errors import BadRequest
 
 OPTION = "allow"
-DRIVERS = ("overlay", "bridge")
-"""The drivers that support ``--opt allow``. meshd does not filter macvlan and ipvlan traffic at all."""
 
 FORWARDING, ADVERTISING, DHCP = "forwarding", "router-advertisements", "dhcp-server"
 KNOWN = (FORWARDING, ADVERTISING, DHCP)

@@ -4,15 +4,15 @@ Docker chooses subnets and gateways before it calls the driver. Unknown options 
 """
 
 import hashlib
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
 from meshd import shell
-from meshd.core.state.networks import switches
-from meshd.core.state.networks.encrypted import is_encrypted
-from meshd.core.state.networks.lan import MODES, mode_of, parent_of
-from meshd.core.state.networks.request import NAME, OPTIONS, NetworkRequest
+from meshd.core.state.networks import encrypted, kubernetes, switches
+from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.core.state.networks.matching import differences
+from meshd.core.state.networks.request import NAME, OPTIONS, NetworkRequest, check_options
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, Network, Subnet
 
@@ -50,7 +50,7 @@ def record_id(docker_id: str) -> bytes:
 
 def read(wanted: CreateArguments) -> NetworkRequest:
     """Convert Docker's arguments to a NetworkRequest. Raises BadRequest, naming the invalid option."""
-    options = dict(wanted.options)
+    options = {key: value for key, value in wanted.options.items() if key != "network"}
     unknown = sorted(options.keys() - {*OWN_KEYS, *OPTIONS})
     if unknown:
         raise BadRequest(
@@ -104,63 +104,33 @@ def check_settings_match(facts: Network, wanted: CreateArguments) -> None:
     """
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
-    there = {subnet.cidr: subnet.gateway for subnet in facts.subnets}
-    for subnet in wanted.subnets:
-        gateway = there.get(subnet.cidr)
-        if gateway is None:
-            raise Conflict(
-                f"network {facts.name} has subnet {', '.join(there)}, but Docker would use {subnet.cidr}",
-                f"run {shell.meshctl('docker', 'create', facts.name)}, or pass these options to Docker: "
-                f"{shell.quote_command('--ipam-driver', 'meshd', '--ipam-opt', 'network=' + facts.name)}",
-            )
-        if subnet.gateway and subnet.gateway != gateway:
-            raise Conflict(
-                f"the gateway of network {facts.name} is {gateway} on every host, not {subnet.gateway}",
-                f"use --gateway {gateway}",
-            )
-    if wanted.internal and not facts.internal:
-        raise Conflict(
-            f"network {facts.name} is not internal, but the Docker network would be",
-            "omit --internal, or create an internal network with: meshctl network create --internal",
-        )
-    if wanted.ipv6 and not any(":" in cidr for cidr in there):
-        raise Conflict(
-            f"network {facts.name} has no IPv6 subnet",
-            "omit --ipv6, or create a network that has IPv6 with: meshctl network create --ipv6",
-        )
+    asked = read(wanted)
+    given = ["subnet", "gateway", *(flag for flag in ("internal", "ipv6") if getattr(wanted, flag))]
+    what = f"network {facts.name} does not match the Docker network"
+    if "network" not in wanted.options:
+        what = f"network {facts.name} already has subnet {facts.subnets[0].cidr}, with other settings"
+        given += ["driver", "parent", "mtu", "vni"]
+        given += (flag for flag in ("host-access", "broadcast") if flag in wanted.options)
+        # As in release 0.2.1987, an unknown value of `encrypted` means yes, and kubernetes=no always fits.
+        if encrypted.OPTION in asked.options:
+            asked.options[encrypted.OPTION] = "yes"
+        keys = (wanted.options.keys() - {*OWN_KEYS, kubernetes.OPTION}) | asked.options.keys()
+        given += (f"option {key}" for key in sorted(keys))
+        if facts.driver in LAN_DRIVERS:
+            given.append("mode")
+    for setting, difference in differences(facts, asked, given).items():
+        raise Conflict(f"{what}: {difference}", _hint_for_difference(facts, setting))
+    check_options(asked.options, facts.driver)  # the request must be able to recreate the network
 
 
-def check_driver_and_options(facts: Network, asked: NetworkRequest, given: Collection[str] = ()) -> None:
-    """Raise Conflict if a network has the requested subnets but another driver or other options.
-
-    ``given`` names the options that the user specified. In ``asked``, a flag that was turned off looks the
-    same as one that was omitted.
-    """
-    there: dict[str, object] = {"driver": facts.driver, "parent": parent_of(facts), **facts.options}
-    want: dict[str, object] = {"driver": asked.driver, "parent": asked.parent, **asked.options}
-    if facts.driver in MODES:
-        there["mode"], want["mode"] = mode_of(facts), asked.mode or MODES[facts.driver][0]
-    for key, was, said in (
-        ("mtu", facts.mtu, asked.mtu),
-        ("vni", facts.vni, asked.vni),
-        ("host-access", facts.host_access, asked.host_access),
-        ("broadcast", facts.broadcast, asked.broadcast),
-        ("encrypted", is_encrypted(facts), "encrypted" in asked.options),
-    ):
-        if said or key in given:
-            there[key], want[key] = was, said
-    for key, value in want.items():
-        if value != there.get(key):
-            raise Conflict(
-                f"network {facts.name} already has subnet {facts.subnets[0].cidr}; its {key} is "
-                f"{_format_setting(there.get(key))}, not {_format_setting(value)}",
-                "for another LAN, run meshctl network create with --parent, then meshctl docker create"
-                if key == "parent"
-                else "choose another --subnet, or use the same options as that network",
-            )
-
-
-def _format_setting(value: object) -> str:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return "unset" if value is None else str(value)
+def _hint_for_difference(facts: Network, setting: str) -> str:
+    create = shell.meshctl("docker", "create", facts.name)
+    ipam = shell.quote_command("--ipam-driver", "meshd", "--ipam-opt", f"network={facts.name}")
+    hints = {
+        "subnet": f"run {create}, or pass these options to Docker: {ipam}",
+        "gateway": f"use --gateway {' or '.join(subnet.gateway for subnet in facts.subnets)}",
+        "internal": "omit --internal, or create an internal network with: meshctl network create --internal",
+        "ipv6": "omit --ipv6, or create a network that has IPv6 with: meshctl network create --ipv6",
+        "parent": "for another LAN, run meshctl network create with --parent, then meshctl docker create",
+    }
+    return hints.get(setting, "choose another --subnet, or use the same options as that network")

@@ -7,7 +7,6 @@ from meshd import config
 from meshd.model import Network
 
 OPTION = "encrypted"
-DRIVERS = ("overlay",)
 
 TUNNEL_OVERHEAD = {4: 60, 16: 80}
 """WireGuard's overhead per packet (IP and UDP headers plus 32 bytes), keyed by underlay address length."""

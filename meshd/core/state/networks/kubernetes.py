@@ -8,7 +8,6 @@ unknown option. They would ignore an unknown field of the record, and run pods w
 from meshd.model import Network
 
 OPTION = "kubernetes"
-DRIVERS = ("overlay",)
 
 
 def is_kubernetes(network: Network) -> bool:

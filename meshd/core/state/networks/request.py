@@ -1,7 +1,7 @@
 """Validates a request to create a network, and chooses the values that it leaves open."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -49,28 +49,31 @@ KIND_OF_DRIVER = {
 
 
 class NetworkOptionSpec(NamedTuple):
-    """The valid uses of one ``--opt KEY=``."""
+    """The declaration of one ``--opt KEY=``. CONTRIBUTING.md has the recipe for a new option."""
 
-    values: tuple[str, ...]  # the allowed values; empty for any
-    drivers: tuple[str, ...] = ()  # the drivers that support the option; empty if all do
+    drivers: tuple[str, ...]  # the drivers that support the option; empty if all do
+    accelerated: bool  # whether the option still works if packets bypass the bridge and the firewall
+    values: tuple[str, ...] = ()  # the values that a record may have; empty for a list
+    default: str = "no"  # the value of a network whose record lacks the option
+    # Parses a comma-separated list into items whose order does not matter. Raises BadRequest.
+    parse_list: Callable[[str], Iterable[object]] | None = None
 
+
+_BRIDGED = ("overlay", "bridge")  # meshd neither filters nor masquerades the other drivers' traffic
 
 OPTIONS = {
-    "default-route": NetworkOptionSpec(("yes", "no")),
-    "check-subnet": NetworkOptionSpec(("yes", "no"), LAN_DRIVERS),
-    "isolate-ports": NetworkOptionSpec(("yes", "no"), ("bridge",)),
-    vips.OPTION: NetworkOptionSpec((), vips.DRIVERS),
-    allowed.OPTION: NetworkOptionSpec((), allowed.DRIVERS),
-    routed.OPTION: NetworkOptionSpec((), routed.DRIVERS),
-    encrypted.OPTION: NetworkOptionSpec(("yes",), encrypted.DRIVERS),
-    kubernetes.OPTION: NetworkOptionSpec(("yes",), kubernetes.DRIVERS),
+    # Whether endpoints get a default route through this network.
+    "default-route": NetworkOptionSpec((), accelerated=True, values=("yes", "no"), default="yes"),
+    # Whether a parent that has addresses must have one in the network's subnet.
+    "check-subnet": NetworkOptionSpec(LAN_DRIVERS, accelerated=False, values=("yes", "no"), default="yes"),
+    # Whether traffic between endpoints is blocked.
+    "isolate-ports": NetworkOptionSpec(("bridge",), accelerated=False, values=("yes", "no")),
+    vips.OPTION: NetworkOptionSpec(_BRIDGED, accelerated=True, parse_list=vips.parse),
+    allowed.OPTION: NetworkOptionSpec(_BRIDGED, accelerated=True, parse_list=allowed.parse_permissions),
+    routed.OPTION: NetworkOptionSpec(_BRIDGED, accelerated=True, parse_list=routed.parse_routed_families),
+    encrypted.OPTION: NetworkOptionSpec(("overlay",), accelerated=False, values=("yes",)),
+    kubernetes.OPTION: NetworkOptionSpec(("overlay",), accelerated=False, values=("yes",)),
 }
-"""The known options.
-
-``default-route``: whether endpoints get a default route through this network. ``check-subnet``: whether a
-parent that has addresses must have one in the network's subnet. ``isolate-ports``: whether traffic between
-endpoints is blocked. The other options are described in their own modules in this package.
-"""
 
 WHY_NOT_ASKED = {
     "host access": (
@@ -126,14 +129,18 @@ class NetworkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
             msgspec.structs.force_setattr(self, "host_access", True)
 
 
+def option_value(options: Mapping[str, str], key: str) -> str:
+    """Return an option's value, or else its default. An unknown option is off by default."""
+    return options.get(key, OPTIONS[key].default if key in OPTIONS else "no")
+
+
 def normalise_bool_options(options: Mapping[str, str]) -> dict[str, str]:
     """Spell the on/off options as records do. Invalid values are kept, to be refused later."""
     found = dict(options)
     for key, value in options.items():
         values = OPTIONS[key].values if key in OPTIONS else ()
-        is_on = (key, value) == (encrypted.OPTION, "") or switches.parse_on_off(
-            value
-        )  # Docker's --opt encrypted
+        # Docker's --opt encrypted has no value.
+        is_on = (key, value) == (encrypted.OPTION, "") or switches.parse_on_off(value)
         if "yes" in values and is_on is not None:
             found[key] = "yes" if is_on else "no"
             if found[key] not in values:  # such an option is off by its absence
@@ -167,7 +174,7 @@ def plan_network(
     _check_driver(request.driver)
     _check_name(request.name, networks, builtin=builtin)
     _check_kubernetes(request)
-    _check_options(request.options, request.driver)
+    check_options(request.options, request.driver)
     options = build_lan_options(
         request.driver, request.parent, request.mode, request.subnets, request.options, networks.on_parent
     )
@@ -298,7 +305,7 @@ def why_unusable(network_id: NetworkId, network: Network) -> str:
         return f"vni {network.vni} is above {config.VNI_MAX}"
     try:
         _check_driver(network.driver)
-        _check_options(user_options(network), network.driver)
+        check_options(user_options(network), network.driver, stored=True)
         AddressLayout.build(network_id, network)
     except BadRequest as error:
         return error.what
@@ -315,7 +322,7 @@ def _check_driver(driver: str) -> None:
 def _check_kubernetes(request: NetworkRequest) -> None:
     if kubernetes.OPTION not in request.options:
         return
-    if request.driver not in kubernetes.DRIVERS:
+    if request.driver not in OPTIONS[kubernetes.OPTION].drivers:
         raise BadRequest(
             f"a Kubernetes pod network must be an overlay, not {driver_with_article(request.driver)} network",
             "leave out --driver or --kubernetes",
@@ -367,7 +374,8 @@ def _check_name(name: str, networks: NetworkResourceIndex, *, builtin: bool) -> 
         )
 
 
-def _check_options(options: Mapping[str, str], driver: str) -> None:
+def check_options(options: Mapping[str, str], driver: str, *, stored: bool = False) -> None:
+    """Raise BadRequest for an invalid option. A ``stored`` record is usable despite an invalid ``vip``."""
     known = {key: of.values for key, of in OPTIONS.items() if not of.drivers or driver in of.drivers}
     for key, value in options.items():
         if key not in known:
@@ -379,10 +387,8 @@ def _check_options(options: Mapping[str, str], driver: str) -> None:
             )
         if known[key] and value not in known[key]:
             raise BadRequest(f"option {key} cannot be {value[:QUOTED_MAX_CHARS]!r}", " or ".join(known[key]))
-        if key == allowed.OPTION:
-            allowed.parse_permissions(value)
-        if key == routed.OPTION:
-            routed.parse_routed_families(value)
+        if (parse_list := OPTIONS[key].parse_list) and not (stored and key == vips.OPTION):
+            parse_list(value)
 
 
 def check_labels(labels: Mapping[str, str]) -> None:

@@ -14,8 +14,6 @@ from meshd.errors import BadRequest
 from meshd.model import HostFacts
 
 OPTION = "routed"
-DRIVERS = ("overlay", "bridge")
-"""The drivers that support ``--opt routed``. macvlan and ipvlan networks are never masqueraded anyway."""
 
 BYTES = {"ipv4": 4, "ipv6": 16}
 """The address length of each family, by its name."""

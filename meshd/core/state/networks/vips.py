@@ -16,8 +16,6 @@ from meshd.errors import BadRequest
 from meshd.model import Network
 
 OPTION = "vip"
-DRIVERS = ("overlay", "bridge")
-"""The drivers that support ``--opt vip``. meshd does not filter macvlan and ipvlan traffic at all."""
 
 VIPS_MAX = 64
 """The most virtual addresses per network. Each address adds nftables set elements for every local endpoint.

@@ -20,7 +20,7 @@ from meshd.core.plan.objects import (
 )
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.claims import NetworkResourceIndex
-from meshd.core.state.networks.request import NetworkRequest, plan_network
+from meshd.core.state.networks.request import OPTIONS, NetworkRequest, plan_network
 from meshd.model import HOST_NETNS, text_ip
 from tests.plan_world import BLUE, HOSTS, MARK, RED, A, B, World, blue_on_two_hosts, id_of
 
@@ -82,25 +82,31 @@ def web_of(world):
     return next(each for id_, each in world.endpoints.items() if names.veth(id_) == WEB)
 
 
-@pytest.mark.parametrize(
-    "asked",
-    [
-        {},
-        {"driver": "bridge", "mtu": 9000},
-        {"driver": "bridge", "options": {"isolate-ports": "yes"}},
-        {"subnets": (V4, V6), "gateways": ("10.1.0.254",), "vni": 7},
-        {"subnets": (V6,)},
-        {"subnets": (V4, "10.2.0.0/24"), "host_access": True},
-        {"subnets": (V4, V6), "host_access": True, "broadcast": True},
-        {"subnets": (V4, V6), "internal": True},
-        {"subnets": (V4, V6), "options": {"routed": "ipv4,ipv6"}},
-        {"subnets": (V6,), "options": {"default-route": "no"}},
-        {"subnets": (V4, V6), "options": {"routed": "ipv6", "default-route": "no"}},
-        {"subnets": (V4, V6), "options": {"vip": "10.1.0.100,10.1.0.240/29,fd00:1::99"}},
-        {"options": {"encrypted": "yes"}},
-    ],
-    ids=str,
-)
+RECOVERABLE = [
+    {},
+    {"driver": "bridge", "mtu": 9000},
+    {"driver": "bridge", "options": {"isolate-ports": "yes"}},
+    {"subnets": (V4, V6), "gateways": ("10.1.0.254",), "vni": 7},
+    {"subnets": (V6,)},
+    {"subnets": (V4, "10.2.0.0/24"), "host_access": True},
+    {"subnets": (V4, V6), "host_access": True, "broadcast": True},
+    {"subnets": (V4, V6), "internal": True},
+    {"subnets": (V4, V6), "options": {"routed": "ipv4,ipv6"}},
+    {"subnets": (V6,), "options": {"default-route": "no"}},
+    {"subnets": (V4, V6), "options": {"routed": "ipv6", "default-route": "no"}},
+    {"subnets": (V4, V6), "options": {"vip": "10.1.0.100,10.1.0.240/29,fd00:1::99"}},
+    {"options": {"encrypted": "yes"}},
+    {"options": {"kubernetes": "yes"}},
+]
+LOST_OPTIONS = {"allow", "check-subnet"}  # a rebuilt network's record lacks these
+
+
+def test_every_network_option_is_recovered_or_known_to_be_lost():
+    tested = {key for asked in RECOVERABLE for key in asked.get("options", ())}
+    assert tested | LOST_OPTIONS == OPTIONS.keys()
+
+
+@pytest.mark.parametrize("asked", RECOVERABLE, ids=str)
 def test_records_recovered_from_the_kernel_match_the_originals_except_for_names(asked):
     world = world_of(**asked)
     kernel = desired_kernel_state(world.view())

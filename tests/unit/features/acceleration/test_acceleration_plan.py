@@ -67,6 +67,13 @@ def test_other_networks_stay_on_the_bridge(network, reason):
     assert planned.plan.local_reasons() == {reason: 1}
 
 
+def test_options_that_do_not_need_the_bridge_keep_acceleration():
+    world = blue_on_two_hosts()
+    options = {"default-route": "no", "allow": "dhcp-server", "routed": "ipv4", "vip": "10.1.0.100"}
+    world.networks[BLUE] = replace(OVERLAY, options=options)
+    assert DB in Planned(world).accelerated()
+
+
 def test_the_hosts_own_endpoint_stays_on_the_bridge():
     world = blue_on_two_hosts()
     world.attachments[WEB] = replace(world.attachments[WEB], netns_cookie=HOST_NETNS)

@@ -47,10 +47,10 @@ async def test_a_pod_network_is_an_overlay_that_nodes_reach(more, words):
 
 async def test_asking_again_compares_the_option():
     network, _ = await cluster_of(1)
-    assert differences(settings_from_record(network), NetworkRequest("pods", options=OPTIONS)) == []
-    assert differences(settings_from_record(network), NetworkRequest("pods", host_access=True)) == [
-        "opt is kubernetes=yes, not none"
-    ]
+    assert differences(settings_from_record(network), NetworkRequest("pods", options=OPTIONS)) == {}
+    assert differences(settings_from_record(network), NetworkRequest("pods", host_access=True)) == {
+        "option kubernetes": "option kubernetes is yes, not no"
+    }
 
 
 async def test_every_host_has_an_endpoint_before_its_first_pod_and_after_its_last():

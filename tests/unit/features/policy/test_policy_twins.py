@@ -144,11 +144,11 @@ async def test_what_is_removed_after_a_merge_stays_removed(autojump_clock):
 
 async def test_settings_that_a_merge_drops_are_announced(autojump_clock):
     world = World(2)
-    one, two = await split(world, broadcast=True)
+    one, two = await split(world, broadcast=True, options={"default-route": "yes", "allow": "forwarding"})
     await run(one)
     await settle(world)
     (event,) = [each for each in two.events.recent() if each["kind"] == "conflict"]
-    assert event["text"].endswith("was merged into the other, which differs in: broadcast")
+    assert event["text"].endswith("was merged into the other, which differs in: broadcast, allow")
 
 
 @pytest.mark.parametrize("setting", ["internal", "encrypted"])

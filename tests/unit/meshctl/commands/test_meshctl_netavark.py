@@ -61,17 +61,6 @@ def test_a_network_that_is_there_is_joined_and_another_is_made_with_what_podman_
 @pytest.mark.parametrize(
     ("said", "error"),
     [
-        ({"subnets": [{"subnet": "10.9.0.0/24"}]}, "it has 10.1.0.0/24 and not 10.9.0.0/24"),
-        ({"subnets": [{"subnet": "10.1.0.0/24", "gateway": "10.1.0.9"}]}, "10.1.0.1 and not 10.1.0.9"),
-        ({"internal": True}, "it is not internal"),
-        ({"ipv6_enabled": True}, "it has no IPv6 subnet"),
-        ({"options": {"encrypted": "true"}}, "its option encrypted is not set, not true"),
-        ({"options": {"encrypted": ""}}, "its option encrypted is not set, not yes"),
-        ({"options": {"default-route": "no"}}, "its option default-route is yes, not no"),
-        ({"options": {"mtu": "1300"}}, "its mtu is 1450, not 1300"),
-        ({"options": {"driver": "bridge"}}, "its driver is overlay, not bridge"),
-        ({"options": {"parent": "eth0"}}, "its parent is not set, not eth0"),
-        ({"options": {"host-access": "true"}}, "its host-access is no, not yes"),
         ({"options": {"mtu": "large"}}, "option mtu cannot be 'large'"),
         ({"options": {"broadcast": "maybe"}}, "option broadcast cannot be 'maybe'"),
         ({"options": {"metric": "9" * 10}}, "option metric cannot be"),
@@ -94,9 +83,19 @@ def test_a_flag_that_cannot_be_honoured_is_refused(daemon, said, error):
     assert "POST /v1/networks" not in daemon.asked()
 
 
-def test_options_that_an_existing_network_meets_are_accepted_in_any_spelling(daemon):
+def test_options_are_refused_if_the_daemon_is_too_old_to_compare_them(daemon):
     daemon.answers["GET /v1/networks/blue"] = (200, BLUE)
-    options = {"encrypted": "false", "mtu": "1450", "broadcast": "true", "allow": "dhcp-server, forwarding"}
+    daemon.answers["POST /v1/networks/compare/blue"] = (
+        404,
+        {"error": "no such path: /v1/networks/compare/blue"},
+    )
+    with pytest.raises(Failed, match="daemon is older than meshctl"):
+        podman.create_network(Client(str(daemon.path)), {"name": "blue", "options": {"encrypted": "yes"}})
+
+
+def test_podman_stores_only_its_own_options_and_routes(daemon):
+    daemon.answers |= {"GET /v1/networks/blue": (200, BLUE), "POST /v1/networks/compare/blue": (200, [])}
+    options = {"encrypted": "false", "mtu": "1450"}
     routes = [{"destination": "10.9.0.0/16", "gateway": "10.1.0.9"}]
     wanted = {"name": "blue", "options": options | {"metric": "50"}, "routes": routes}
     record = podman.create_network(Client(str(daemon.path)), wanted)

@@ -81,7 +81,7 @@ async def test_a_network_that_has_the_subnet_stays_when_the_docker_network_is_re
         host.writer.commit = commit
         raise Unavailable("the disk is full")
 
-    with pytest.raises(Conflict, match="is not internal"):
+    with pytest.raises(Conflict, match="internal is no, not yes"):
         await bind(host, replace(BY_SUBNET, internal=True))
     host.writer.commit = fails_once
     with pytest.raises(Unavailable):

@@ -196,7 +196,7 @@ async def test_the_pool_and_the_gateway_are_the_networks():
             "option broadcast cannot be 'maybe'; use yes or no",
         ),
         ({"mtu": "big"}, {"pool": "10.9.0.0/24"}, "option mtu cannot be 'big'; use a whole number"),
-        ({"driver": "bridge"}, {}, "its driver is overlay, not bridge; choose another --subnet"),
+        ({"driver": "bridge"}, {}, "driver is overlay, not bridge; choose another --subnet"),
         ({}, {"pool": "10.1.0.0/24"}, "overlaps network blue"),
         ({}, {"pool": "10.9.0.0"}, "host bits|prefix"),
         ({}, {"pool": "10.9.0.0/24", "aux": {"x": "10.8.0.1/24"}}, "outside the subnets"),

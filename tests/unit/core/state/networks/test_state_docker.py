@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from meshd.core.state.networks.docker import (
     CreateArguments,
-    check_driver_and_options,
     check_settings_match,
     read,
     record_id,
@@ -25,27 +24,22 @@ YARD = Network("yard", "macvlan", (V4,), options={"parent": "eth0", "mode": "vep
         (BLUE, {"driver": "bridge"}, "driver is overlay, not bridge"),
         (BLUE, {"driver": "macvlan"}, "driver is overlay, not macvlan"),
         (YARD, {}, "driver is macvlan, not overlay"),
-        (BLUE, {"mtu": 1400}, "mtu is 1450, not 1400"),
-        (BLUE, {"vni": 1}, "vni is 7, not 1"),
-        (BLUE, {"host_access": True}, "host-access is no, not yes"),
-        (BLUE, {"broadcast": True}, "broadcast is no, not yes"),
-        (BLUE, {"options": {"encrypted": ""}}, "encrypted is no, not yes"),
-        (YARD, {"driver": "macvlan", "mode": "vepa"}, "parent is eth0, not unset"),
+        (BLUE, {"mtu": "1400"}, "mtu is 1450, not 1400"),
+        (BLUE, {"vni": "1"}, "vni is 7, not 1"),
+        (BLUE, {"host-access": "yes"}, "host-access is no, not yes"),
+        (BLUE, {"broadcast": "yes"}, "broadcast is no, not yes"),
+        (BLUE, {"encrypted": ""}, "option encrypted is no, not yes"),
+        (YARD, {"driver": "macvlan", "mode": "vepa"}, "parent is eth0, not none"),
+        (replace(BLUE, host_access=True), {"host-access": "false"}, "host-access is yes, not no"),
+        (replace(BLUE, broadcast=True), {"broadcast": "false"}, "broadcast is yes, not no"),
         (YARD, {"driver": "macvlan", "parent": "eth0"}, "mode is vepa, not bridge"),
     ],
 )
 def test_docker_request_with_different_settings_is_refused_showing_both_values(network, asked, words):
     with pytest.raises(Conflict) as caught:
-        check_driver_and_options(network, NetworkRequest("n", **asked))
-    assert caught.value.what == f"network {network.name} already has subnet 10.1.0.0/24; its {words}"
+        check_settings_match(network, CreateArguments("id", asked, (V4,)))
+    assert caught.value.what.endswith(f"already has subnet 10.1.0.0/24, with other settings: {words}")
     assert ("another LAN" in caught.value.hint) == words.startswith("parent")
-
-
-@pytest.mark.parametrize("option", ["host-access", "broadcast", "encrypted"])
-def test_disabled_docker_option_conflicts_with_a_network_that_enables_it(option):
-    network = replace(BLUE, host_access=True, broadcast=True, options={"encrypted": "yes"})
-    with pytest.raises(Conflict, match=f"its {option} is yes, not no"):
-        check_driver_and_options(network, read(CreateArguments("id", {option: "false"}, (V4,))), [option])
 
 
 V6 = Subnet("fd00:1::/64", "fd00:1::1")
@@ -53,13 +47,11 @@ V6 = Subnet("fd00:1::/64", "fd00:1::1")
 
 def test_omitted_or_equal_docker_options_match_the_existing_network():
     rich = replace(
-        BLUE, subnets=(V4, V6), internal=True, host_access=True, broadcast=True, options={"vip": "x"}
+        BLUE, subnets=(V4, V6), internal=True, host_access=True, broadcast=True, options={"vip": "10.1.0.9"}
     )
-    check_driver_and_options(rich, NetworkRequest("n"))
-    check_driver_and_options(
-        rich, NetworkRequest("n", mtu=1450, vni=7, host_access=True, broadcast=True, options={"vip": "x"})
-    )
-    check_driver_and_options(YARD, NetworkRequest("n", "macvlan", parent="eth0", mode="vepa"))
+    equal = {"mtu": "1450", "vni": "7", "host-access": "yes", "broadcast": "yes", "vip": "10.1.0.9"}
+    check_settings_match(rich, CreateArguments("id", equal, (V4,)))
+    check_settings_match(YARD, CreateArguments("id", {"driver": "macvlan", **YARD.options}, (V4,)))
     check_settings_match(rich, CreateArguments("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
     for network in (rich, BLUE):
         check_settings_match(network, CreateArguments("id", {}, (V4,)))
@@ -69,10 +61,10 @@ def test_omitted_or_equal_docker_options_match_the_existing_network():
     ("network", "wanted", "words"),
     [
         (replace(BLUE, removing=True), {}, "is being removed"),
-        (BLUE, {"subnets": (V4, V6)}, "but Docker would use fd00:1::/64"),
-        (BLUE, {"subnets": (Subnet(V4.cidr, "10.1.0.9"),)}, "is 10.1.0.1 on every host, not 10.1.0.9"),
-        (BLUE, {"internal": True}, "is not internal"),
-        (BLUE, {"ipv6": True}, "has no IPv6 subnet"),
+        (BLUE, {"subnets": (V4, V6)}, "subnet is 10.1.0.0/24, not 10.1.0.0/24, fd00:1::/64"),
+        (BLUE, {"subnets": (Subnet(V4.cidr, "10.1.0.9"),)}, "is 10.1.0.1, not 10.1.0.9"),
+        (BLUE, {"internal": True}, "internal is no, not yes"),
+        (BLUE, {"ipv6": True}, "ipv6 is no, not yes"),
     ],
 )
 def test_existing_network_that_contradicts_the_docker_request_is_refused(network, wanted, words):
@@ -127,4 +119,5 @@ def test_each_subnet_keeps_dockers_gateway():
 
 
 def test_network_record_without_a_mode_matches_the_drivers_default_mode():
-    check_driver_and_options(replace(YARD, options={}), NetworkRequest("n", "macvlan", mode="bridge"))
+    wanted = CreateArguments("id", {"driver": "macvlan", "mode": "bridge"}, (V4,))
+    check_settings_match(replace(YARD, options={}), wanted)

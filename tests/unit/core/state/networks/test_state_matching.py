@@ -46,12 +46,12 @@ def made(**asked):
     ],
 )  # fmt: skip
 def test_repeated_create_request_matches_the_existing_network(asked):
-    assert differences(made(**asked), NetworkRequest("blue", **asked)) == []
+    assert differences(made(**asked), NetworkRequest("blue", **asked)) == {}
 
 
 def test_omitted_settings_match_any_existing_value():
     there = made(subnets=("10.1.0.0/24",), gateways=("10.1.0.9",), vni=7, mtu=1400, labels={"a": "b"})
-    assert differences(there, NetworkRequest("blue")) == []
+    assert differences(there, NetworkRequest("blue")) == {}
 
 
 def test_subnet_added_later_does_not_count_as_a_difference():
@@ -60,8 +60,8 @@ def test_subnet_added_later_does_not_count_as_a_difference():
     wider = type(there)(
         **{**{f: getattr(there, f) for f in there.__struct_fields__}, "subnets": (*there.subnets, added)}
     )
-    assert differences(wider, NetworkRequest("blue", "bridge", ("10.1.0.0/24",))) == []
-    assert differences(wider, NetworkRequest("blue", "bridge", ("fd00:9::/64",))) == ["ipv6 is no, not yes"]
+    assert differences(wider, NetworkRequest("blue", "bridge", ("10.1.0.0/24",))) == {}
+    assert differences(wider, NetworkRequest("blue", "bridge", ("fd00:9::/64",))) == {}
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,8 @@ def test_subnet_added_later_does_not_count_as_a_difference():
         ({}, {"broadcast": True}, "broadcast is no, not yes"),
         ({"mtu": 1400}, {"mtu": 1300}, "mtu is 1400, not 1300"),
         ({"vni": 7}, {"vni": 8}, "vni is 7, not 8"),
-        ({}, {"options": {"default-route": "no"}}, "opt is none, not default-route=no"),
+        ({}, {"options": {"default-route": "no"}}, "option default-route is yes, not no"),
+        ({"options": {"allow": "forwarding"}}, {}, "option allow is forwarding, not none"),
         ({"labels": {"a": "b"}}, {"labels": {"a": "c"}}, "label a is b, not c"),
         ({}, {"labels": {"a": "c"}}, "label a is none, not c"),
         (LAN, {**LAN, "parent": "eth0"}, "parent is none, not eth0"),
@@ -95,12 +96,17 @@ def test_subnet_added_later_does_not_count_as_a_difference():
     ],
 )
 def test_differing_setting_is_reported_with_both_values(before, asked, what):
-    assert differences(made(**before), NetworkRequest("blue", **asked)) == [what]
+    assert [*differences(made(**before), NetworkRequest("blue", **asked)).values()] == [what]
 
 
 def test_invalid_subnet_is_refused_in_a_repeated_create_request():
     with pytest.raises(BadRequest, match="host bits"):
         differences(made(), NetworkRequest("blue", subnets=("10.1.0.1/24",)))
+
+
+def test_comparing_an_unknown_setting_is_refused():
+    with pytest.raises(BadRequest, match="unknown setting 'encrypted'"):
+        differences(made(), NetworkRequest("blue"), ["encrypted"])
 
 
 def test_network_comparison_ignores_order_notation_and_duplicates():
@@ -109,13 +115,13 @@ def test_network_comparison_ignores_order_notation_and_duplicates():
     there = made(subnets=subnets, ip_range=ranges, exclude=exclude, options=options)
     turned = dict(reversed(options.items()))
     again = NetworkRequest("blue", subnets=subnets, ip_range=ranges, exclude=exclude, options=turned)
-    assert differences(there, again) == []
+    assert differences(there, again) == {}
 
 
 def test_all_gateway_and_label_differences_are_reported():
     both = {"subnets": ("10.1.0.0/24", "fd00::/64"), "exclude": tuple(f"10.1.0.{n}" for n in range(2, 12))}
     asked = NetworkRequest("blue", gateways=("10.1.0.1", "fd00::9"), labels={"a": "b", "c": "d"}, **both)
-    assert differences(made(labels={"a": "b"}, **both), asked) == [
+    assert [*differences(made(labels={"a": "b"}, **both), asked).values()] == [
         "gateway is 10.1.0.1, fd00::1, not 10.1.0.1, fd00::9",
         "label c is none, not d",
     ]
