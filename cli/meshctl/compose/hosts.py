@@ -18,6 +18,7 @@ from meshctl.compose.selection import Selection
 from meshctl.compose.session import Session, operation
 from meshctl.compose.survey import Survey
 from meshctl.errors import CommandError, Failed
+from meshctl.lab import compose as lab
 from meshctl.listing import Record
 from meshctl.report import warn
 
@@ -75,7 +76,10 @@ class Group:
                 f"to go on without {name} while it is down, remove it from the placement"
             )
             with _warning_of_failure(optional):
-                command = ssh.remote_command(destination, name, member["address"])
+                if lab_host := lab.find_host(destination, self.source.command.folder):
+                    command = lab_host.argv(*ssh.local_command(str(lab_host.socket)))
+                else:
+                    command = ssh.remote_command(destination, name, member["address"])
                 started.append((self._log_in(name, command, hint), member["id"]))
         for connection, member_id in started:
             with _warning_of_failure(optional):
