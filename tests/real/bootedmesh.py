@@ -30,9 +30,10 @@ def build(version: str, folder: Path, sources: Path = ROOT, architecture: str = 
     settings = {
         "VERSION": version,
         "OUT": str(folder),
-        "PIP_CONSTRAINT": str(ROOT / ".ci/constraints.txt"),
         "DPKG_DEB_COMPRESSOR_LEVEL": "0",  # the fastest
     }
+    if "constraints.txt" not in (sources / "systemd/deb/build").read_text():
+        settings["PIP_CONSTRAINT"] = str(ROOT / ".ci/constraints.txt")  # 0.2.1987 and earlier pin nothing
     done = subprocess.run(
         ["systemd/deb/build", architecture],
         cwd=sources,

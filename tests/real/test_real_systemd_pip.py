@@ -29,15 +29,14 @@ INSTALL_COMMANDS = manual.lines(
 
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the wheels of meshd and its dependencies."""
+    """A folder with the wheels of meshd and its dependencies, both the newest and the pinned ones, and the pins."""
     wheels = tmp_path_factory.mktemp("wheels")
     build = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
     pip = [sys.executable, "-m", "pip", "-q", "--disable-pip-version-check"]
-    done = subprocess.run(
-        [*pip, "wheel", "--wheel-dir", str(wheels), str(ROOT), *build],
-        capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
+    pins = shutil.copy(ROOT / ".ci/constraints.txt", wheels)
+    for options in ([], ["--constraint", pins]):
+        command = [*pip, "wheel", "--wheel-dir", wheels, *options, ROOT, *build]
+        subprocess.run(command, check=True, stdin=subprocess.DEVNULL)
     return wheels
 
 
@@ -60,10 +59,16 @@ def host(wheels: Path, request: pytest.FixtureRequest) -> Iterator[BootedHost]:
         lan.remove()
 
 
+def assert_libraries_are_pinned(host: BootedHost) -> None:
+    installed = host.sh("/opt/meshd/bin/pip freeze --exclude meshd-network").lower().replace("_", "-")
+    assert {*installed.split()} <= {*(ROOT / ".ci/constraints.txt").read_text().split()}
+
+
 def install_wheel(host: BootedHost) -> None:
     assert INSTALL_COMMANDS[-1] == "meshctl install"
     for line in INSTALL_COMMANDS:  # no registry is asked from there
         host.sh(f"cd {WHEELS}; export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; {line}")
+    assert_libraries_are_pinned(host)
 
 
 def use_python(host: BootedHost, version: str) -> None:
@@ -165,6 +170,7 @@ def test_what_make_install_runs_brings_the_service_up_and_a_purge_leaves_nothing
     users = host.sh("getent passwd; getent group")
     put_checkout(host, "/root/meshd")
     host.sh(f"export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; cd /root/meshd; {OTHER_PYTHON}")
+    assert_libraries_are_pinned(host)
     assert host.sh("readlink -f /opt/meshd/bin/python").strip() == "/usr/local/bin/python-site"
     assert host.run("systemctl", "is-active", "meshd.service", check=False).stdout == "inactive\n"
     host.run("meshctl", "init")
