@@ -192,5 +192,9 @@ def kill_processes(kind: str, namespaces: Iterable[Path]) -> None:
 
 def end(keeper: int) -> None:
     """Kill the process ``keeper`` and all others in its mount namespace."""
-    with Path(f"/proc/{keeper}/ns/mnt").open("rb") as held:
-        kill_processes("mnt", [Path(f"/proc/self/fd/{held.fileno()}")])
+    with suppress(FileNotFoundError, ProcessLookupError), Path(f"/proc/{keeper}/ns/mnt").open("rb") as held:
+        namespace = Path(f"/proc/self/fd/{held.fileno()}")
+        if namespace.samefile("/proc/self/ns/mnt"):  # a keeper that has just started is still in ours
+            os.kill(keeper, signal.SIGKILL)
+        else:
+            kill_processes("mnt", [namespace])
