@@ -7,24 +7,17 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from booted import ROOT, BootedHost, BootedLan, wait_for
+from booted import BootedHost, BootedLan, wait_for
 from bootedmesh import UNIT_S, VERSION
+
+from tests.support import manual
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-SECTION = "## Two real hosts"
-TYPED = re.compile(r"^    host(?P<host>\d)# (?P<command>.*?)(?: {2,}# .*)?$", re.MULTILINE)
+STEPS = manual.steps(manual.sections(manual.page("README.md"))["Two real hosts"])
 LOOKS = ("meshctl members", "meshctl endpoint ls")  # what somebody looks at, and nothing needs
 TRAFFIC = "curl"  # the command that only works once packets pass between the hosts
 COMMANDS_MAX = 5
-
-
-def quickstart() -> list[tuple[int, str]]:
-    """Return README's lines: on which host, what."""
-    readme = (ROOT / "README.md").read_text()
-    section = readme[readme.index(SECTION) :]
-    section = section[: section.index("\n## ")]
-    return [(int(found["host"]), found["command"]) for found in TYPED.finditer(section)]
 
 
 @pytest.fixture
@@ -61,7 +54,7 @@ def test_the_readme_as_it_stands(
     hosts: list[BootedHost], record_property: Callable[[str, object], None]
 ) -> None:
     """Also counts what it takes from the package to the first packet between two hosts."""
-    lines = quickstart()
+    lines = [(int(step.host.removeprefix("host")), step.line) for step in STEPS]
     assert {host for host, _ in lines} == {1, 2}
     terminals = [Terminal(host) for host in hosts]
     words: dict[str, str] = {}
@@ -82,6 +75,7 @@ def test_the_readme_as_it_stands(
             wait_for("web to serve", lambda: knows(hosts[1], "web") and serves(hosts[0]), UNIT_S)
         if TRAFFIC in line:
             assert "Directory listing for /" in said
+            assert "<li>" not in said, "the server shows files"
             until_traffic = time.monotonic() - begun
         if "--name db" in line:
             assert knows(hosts[0], "db")

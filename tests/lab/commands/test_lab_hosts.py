@@ -11,10 +11,9 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from meshctl.setup import private_paths
+from tests.support import manual
 
-README = Path(__file__).parents[3] / "README.md"
-SECTION = "## Two real hosts"
-TYPED = re.compile(r"^    (?P<host>host\d)# (?P<command>.*?)(?: {2,}# .*)?$", re.MULTILINE)
+STEPS = manual.steps(manual.sections(manual.page("README.md"))["Two real hosts"])
 MESHCTL = str(Path(sys.executable).parent / "meshctl")
 KEPT_OUT = (
     "/etc/meshd", "/etc/systemd", "/etc/passwd", "/etc/group", "/etc/NetworkManager", "/usr/local", "/opt/cni",
@@ -31,7 +30,7 @@ class Bare:
         self.running: list[subprocess.Popen[bytes]] = []
 
     def argv(self, host: str, line: str) -> list[str]:
-        return [MESHCTL, "lab", "exec", *self.where, host, "--", "sh", "-c", line]
+        return [MESHCTL, "lab", "exec", *self.where, host, "--", "env", "TMPDIR=/run", "sh", "-c", line]
 
     def run(self, host: str, line: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -84,18 +83,11 @@ def overlays() -> list[str]:
     return re.findall("^host .* overlay .*", Path("/proc/self/mounts").read_text(), re.MULTILINE)
 
 
-def documented() -> list[tuple[str, str]]:
-    """README's lines: on which host, what."""
-    text = README.read_text()
-    section = text[text.index(SECTION) :]
-    return [(found["host"], found["command"]) for found in TYPED.finditer(section[: section.index("\n## ")])]
-
-
 @pytest.mark.guest
 @pytest.mark.long
 def test_the_readmes_two_hosts_are_had_in_a_lab_and_this_machine_stays_as_it_was(bare: Bare) -> None:
     before, mounted = machine(), overlays()
-    lines = [(host, line) for host, line in documented() if not line.startswith("apt ")]
+    lines = [(host, line) for host, line, _ in STEPS if not line.startswith("apt ")]
     assert {host for host, _ in lines} == {"host1", "host2"}
     for host in ("host1", "host2"):
         assert "next: meshctl init" in bare.type(host, "meshctl install")
@@ -174,3 +166,20 @@ def test_a_user_sees_of_a_closed_home_what_is_needed_and_at_its_own_path(tmp_pat
         [*alone, *shown, "--", *become, str(program)], capture_output=True, text=True, check=True
     )
     assert done.stdout == "module\npackages\npython\n"
+
+
+def test_ending_a_keeper_that_has_no_namespace_yet_kills_only_that_keeper() -> None:
+    script = """
+import subprocess
+from meshctl.lab import files
+keeper, bystander = (subprocess.Popen(["sleep", "600"]) for _ in range(2))
+files.end(keeper.pid)
+bystander.terminate()
+print(keeper.wait(), bystander.wait())
+files.end(keeper.pid)  # a keeper may also have exited
+"""
+    confined = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    done = subprocess.run(
+        [*confined, sys.executable, "-c", script], capture_output=True, text=True, check=True
+    )
+    assert done.stdout == "-9 -15\n"
