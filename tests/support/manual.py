@@ -117,5 +117,4 @@ def follow(text: str, shell: Shell) -> None:
 
 def _comparable(output: str) -> list[str]:
     """Return the lines in any order, without what differs from run to run."""
-    output = re.sub(r"\bshop-(\w+)-1\b", r"shop_\1_1", output)  # Compose 1 uses underscores
     return sorted(" ".join(VARYING.sub("X", line).split()) for line in output.strip().splitlines())

@@ -55,8 +55,6 @@ def test_every_command_line_is_understood(page: Path) -> None:
 
 @pytest.mark.parametrize("page", sorted({*MANUAL, *ROOT.glob("*.md")}), ids=lambda page: page.name)
 def test_every_code_block_is_fenced_and_names_its_language(page: Path) -> None:
-    if page.name in ("README.md", "tutorial.md"):
-        pytest.skip("not fenced yet")
     for block in manual.blocks(page.read_text()):
         assert block.language, block.code
         assert block.language == "console" or not manual.PROMPT.match(block.code), block.code
@@ -64,8 +62,6 @@ def test_every_code_block_is_fenced_and_names_its_language(page: Path) -> None:
 
 @pages
 def test_no_example_serves_the_working_folder(page: Path) -> None:
-    if page.name == "README.md":
-        pytest.skip("not corrected yet")
     for command in re.findall(r"-m http\.server.*", "".join(manual.examples(page.read_text()))):
         assert "-d $(mktemp -d)" in command
 
