@@ -78,6 +78,9 @@ def run(ctx: click.Context, /, network: str, **wanted: Any) -> None:
     The namespace is unnamed. It and its endpoint are removed when COMMAND exits, and meshctl exits with
     COMMAND's status. If you omit NETWORK, put -- before COMMAND.
 
+    Only the network is isolated: COMMAND runs as root in the current directory, and can read and change this
+    host's files.
+
     If the endpoint is a backend of a service, SIGTERM and SIGINT first drain it. They are passed on to
     COMMAND when its connections have ended, or after three seconds.
 
