@@ -27,7 +27,7 @@ from tests.support import manual, releases
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 PAGE = manual.page("docs/operation/releases.md")
-FROM_FOLDER = manual.example(PAGE, "trusted=yes")
+FROM_FOLDER = manual.example(PAGE, "sha256sum") + manual.example(PAGE, "trusted=yes")
 SIGN = manual.example(PAGE, "--clearsign")
 FROM_SERVER = manual.example(PAGE, "signed-by")
 BUILD_FIX = manual.example(PAGE, "+fix1")
