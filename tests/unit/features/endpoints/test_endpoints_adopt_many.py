@@ -279,7 +279,7 @@ async def test_a_network_gets_its_name_back_only_with_all_options_that_the_kerne
     asked = replace(BLUE, driver="bridge", options={"isolate-ports": "yes", "allow": "forwarding"})
     await lose_network(one, asked)
     async with one.up() as cluster:
-        with pytest.raises(Conflict, match="isolate-ports=yes, not allow=forwarding"):
+        with pytest.raises(Conflict, match="option isolate-ports is yes, not no"):
             await ensure_network(cluster, replace(asked, options={"allow": "forwarding"}))
         assert (await ensure_network(cluster, asked))[0].body.options == asked.options
 

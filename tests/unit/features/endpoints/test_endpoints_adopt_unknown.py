@@ -56,7 +56,7 @@ async def test_a_network_gets_its_name_back_when_it_is_created_as_before(host, a
         assert "(10.1.0.0/24), whose name was lost" in caught.value.hint
         with pytest.raises(Conflict, match="internal is no, not yes; nothing was changed"):
             await ensure_network(cluster, replace(asked, internal=True))
-        with pytest.raises(Conflict, match="encrypted=yes; nothing was changed"):
+        with pytest.raises(Conflict, match="option encrypted is no, not yes; nothing was changed"):
             await ensure_network(cluster, replace(BLUE, options={"encrypted": "yes"}))
         with pytest.raises(Conflict, match="overlaps network adopted-"):
             await ensure_network(cluster, replace(BLUE, subnets=("10.1.0.0/25",)))
