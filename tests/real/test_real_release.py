@@ -152,6 +152,7 @@ def test_unpinned_library_stops_the_build(sources):
     ("change", "error"),
     [
         ("echo >>README.md", "uncommitted changes"),
+        ("export VERSION=v0.7.41", "unsupported form"),
         ("rm -rf .git", "not a Git clone"),
         ("git rev-parse HEAD >.git/shallow", "git fetch --unshallow"),
         ("export VERSION=0.7.41; mkdir -p dist/meshd-0.7.41", "exists already"),
@@ -174,7 +175,7 @@ def test_apt_installs_from_the_folder_and_upgrades_to_the_next_release(lan, rele
     with pinged(second, first):
         for host in lan.hosts:
             shutil.copytree(following, host.root / "srv/meshd", dirs_exist_ok=True)
-            host.sh("\n".join(FROM_FOLDER.splitlines()[-2:]))
+            host.sh(FROM_FOLDER)
             wait_for_version(lan, host, version_of(following))
 
 

@@ -30,7 +30,9 @@ def meshctl(meshctl, programs, booted):
 def test_all_texts_come_with_the_wheel():
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
     shipped = {
-        path for path in (ROOT / "systemd").iterdir() if path.name not in ("deb", "install", "version")
+        path
+        for path in (ROOT / "systemd").iterdir()
+        if path.name not in ("deb", "install", "release", "version")
     }
     assert wheel["force-include"] == {
         f"systemd/{path.name}": "meshctl/units" if path.is_dir() else f"meshctl/units/{path.name}"
