@@ -25,9 +25,8 @@ export PREFIX
 ARCHES ?= $(sort amd64 arm64 $(shell dpkg --print-architecture))
 
 PYTEST := $(BIN)/python -m pytest -q -p no:cacheprovider --progress
-LONG_TESTS := MESHD_REAL=1 $(PYTEST) --workers=4
-DOCKER_TESTS := tests/real/test_real_{docker*,compose*,deploy,tutorial,overlap,lost_state,systemd_docker,systemd_maintenance}.py
-REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs large platforms)
+LONG_TESTS := exec $(BIN)/python -m tests.long $(addprefix --minutes=,$(MINUTES)) $(addprefix --cores=,$(CORES))
+REAL_PARTS := $(addprefix test-real-,docker28 runtimes docker26 docker20 labs large emulated platforms)
 
 SOAK_TESTS := MESHD_SOAK=1 $(PYTEST)
 SOAK_SIM := tests/sim
@@ -68,31 +67,24 @@ test: setup-test  ## run the test suite, without the long tests; skips those tha
 	@$(PYTEST) --workers=8 $(ARGS)
 
 test-main: setup-test-main  ## run CI's tests with real counterparts: Docker 28, Kubernetes, the upgrade, Debian 13, Linux 6.1
-	@MESHD_DOCKER=28 $(LONG_TESTS) --no-skips -m ci tests/real tests/kernel/acceleration $(ARGS)
+	@MESHD_REAL=1 MESHD_DOCKER=28 $(PYTEST) --workers=4 --no-skips -m ci tests/real tests/kernel/acceleration $(ARGS)
 
-test-real: setup-test-real  ## run the following six parts, even if one fails; takes hours
-	@$(MAKE) --keep-going $(REAL_PARTS)
+test-real: setup-test-real  ## run what has not passed at this commit, of the following parts or PARTS=; takes hours, or MINUTES=
+	@$(LONG_TESTS) $(PARTS) --pytest $(ARGS)
 
-test-real-runtimes: setup-test-real  ## run tests/real: container runtimes, orchestrators and hosts booted by systemd
-	@$(LONG_TESTS) tests/real $(ARGS)
-
-test-real-docker26: setup-test-real  ## run all Docker and Compose tests on Docker 26
-	@MESHD_DOCKER=26 $(LONG_TESTS) $(DOCKER_TESTS) $(ARGS)
-
-test-real-docker28: setup-test-real  ## run all Docker and Compose tests on Docker 28
-	@MESHD_DOCKER=28 $(LONG_TESTS) $(DOCKER_TESTS) $(ARGS)
-
-test-real-labs: setup-test-real  ## run the long lab tests and simulations
-	@$(LONG_TESTS) -m 'long and not real and not alone' $(ARGS)
-
-test-real-large: setup-test-real  ## run 30 daemons per core, at most 120, and compare their costs with 12; needs an idle machine
-	@$(LONG_TESTS) -s -m alone tests/lab $(ARGS)
-
-test-real-platforms: setup-test-real  ## run the long tests for Debian 13 and Debian's kernels
-	@$(BIN)/python -m tests.platforms.suites full
+test-real-docker28:  ## run all Docker and Compose tests on Docker 28
+test-real-runtimes:  ## run the rest of tests/real: other runtimes, orchestrators and hosts booted by systemd
+test-real-docker26:  ## repeat the tests that depend on Docker's version, on Docker 26
+test-real-docker20:  ## repeat them on Docker 20.10
+test-real-labs:  ## run the long lab tests and simulations
+test-real-large:  ## run 30 daemons per core, at most 120, and compare their costs with 12; needs an idle machine
+test-real-emulated:  ## install the arm64 package in an emulated machine, and run the demo on Linux 6.1
+test-real-platforms:  ## run the long tests for Debian 13 and Debian's kernels
+$(REAL_PARTS): test-real-%: setup-test-real
+	@$(LONG_TESTS) $* --pytest $(ARGS)
 
 test-platforms: setup-test-main  ## run only the kernel tests on Debian 13, and a selection of them on Linux 6.1
-	@$(BIN)/python -m tests.platforms.suites quick
+	@$(LONG_TESTS) platforms-quick --pytest $(ARGS)
 
 check: setup-check  ## check formatting, lint, shell scripts, types, import rules and interface compatibility
 	@$(BIN)/ruff format --check --quiet .

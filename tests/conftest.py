@@ -2,6 +2,7 @@
 
 import gc
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable, Generator, Sequence
@@ -28,6 +29,9 @@ collect_ignore = [] if REAL or SOAK else ["real"]  # all of its tests are long
 
 FOLDER_MARKS = {"kernel": ["kernel"], "lab": ["lab", "namespaces"], "real": ["real", "namespaces", "long"]}
 """Many kernel tests need no privileges. The others are skipped by the fixtures that create their namespaces."""
+DOCKER_FILES = re.compile(
+    r"test_real_(docker.*|compose.*|deploy|tutorial|overlap|lost_state|systemd_docker|systemd_maintenance)"
+)
 
 # No deadline: a busy machine is no failure. The same examples every run: a red test stays red.
 settings.register_profile(
@@ -84,6 +88,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         folder = item.path.relative_to(here).parts[0]
         for mark in FOLDER_MARKS.get(folder, ()):
             item.add_marker(mark)
+        if DOCKER_FILES.fullmatch(item.path.stem):
+            item.add_marker("docker")
         if any(mark.args for mark in item.iter_markers("guest")):  # link types are probed in a namespace
             item.add_marker("namespaces")
         if SOAK and not item.get_closest_marker("timeout"):

@@ -1,32 +1,12 @@
-"""The platform runs of ``make test-platforms`` and ``make test-real``: ``python -m tests.platforms.suites SUITE``
+"""What ``make test-platforms`` and ``make test-real`` run on other platforms. tests/long runs these jobs."""
 
-Jobs run side by side. Each prints one line when it passes, and its whole output when it fails.
-Flaky tests are shown too."""
-
-import os
-import platform
-import signal
-import subprocess
-import sys
-import time
-from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from tests.platforms import debian13, guest
 from tests.platforms.common import CHECKOUT
 
-JOB_LIMITS_S = {"quick": 30 * 60, "full": 4 * 3600}
-"""Per suite: ends a job that hangs. This is several times what the slowest job needs on a busy machine."""
-
 DEMO = ("python", "-m", "meshctl.lab.demo")
-PYTEST = (
-    "pytest",
-    "-q",
-    "-p",
-    "no:cacheprovider",
-    "--tb=short",
-    "--workers=1",
-)  # one worker, so that a disturbed file is retried
+PYTEST = ("pytest", "-q", "-p", "no:cacheprovider", "--tb=short", "--durations=10")
 WITH_BR_NETFILTER = ("sh", "-c", 'modprobe br_netfilter && exec "$@"', "sh")  # as on a host with Docker
 LONG_PYTEST = ("env", "MESHD_REAL=1", *PYTEST)
 
@@ -83,7 +63,7 @@ def full() -> list[Job]:
     readme = (*LONG_PYTEST, "-m", "guest", "tests/lab/commands/test_lab_hosts.py")
     tunnel = (*LONG_PYTEST, "-k", "booted_with", "tests/lab/advice/test_lab_advice_tunnels.py")
     accelerated = (*LONG_PYTEST, "-m", "guest", "tests/lab/acceleration")
-    blocked = (*LONG_PYTEST, "--retries=0", "-k", "modules", "tests/lab/faults/test_lab_kernel_options.py")
+    blocked = (*LONG_PYTEST, "-k", "modules", "tests/lab/faults/test_lab_kernel_options.py")
     return [
         Job("marked labs", "6.1", labs),
         Job("marked labs", "6.12", labs),
@@ -106,65 +86,3 @@ def _labs_with_guest_marker() -> list[str]:
         file for tree in ("lab", "real") for file in (CHECKOUT / "tests" / tree).rglob("test_*.py")
     )
     return [str(file.relative_to(CHECKOUT)) for file in files if "mark.guest" in file.read_text()]
-
-
-class Runner:
-    """Runs jobs from several threads, and can stop them all."""
-
-    def __init__(self, limit_s: int) -> None:
-        self._limit_s = limit_s
-        self._running: list[subprocess.Popen[str]] = []
-
-    def passes(self, job: Job) -> bool:
-        """Run a job, print its result and return whether it passed."""
-        name = f"{job.platform}, {job.title}"
-        if job.platform in guest.KERNELS and platform.machine() != "x86_64":
-            print(f"{name}: skipped, the guest runs this machine's programs and needs x86-64", flush=True)
-            return True
-        began = time.monotonic()
-        command = [sys.executable, "-m", "tests.platforms", job.platform, *job.command]
-        with subprocess.Popen(
-            command, cwd=CHECKOUT, env=os.environ | {"MESHD_BOOT_ARGS": job.boot_args, "MESHD_GUEST_NICS": job.nics},
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
-        ) as process:  # fmt: skip
-            self._running.append(process)
-            try:
-                output, _ = process.communicate(timeout=self._limit_s)
-            except subprocess.TimeoutExpired:
-                process.terminate()
-                output = f"{process.communicate()[0]}\nstopped after {self._limit_s} s"
-        took = f"{time.monotonic() - began:.0f} s"
-        if process.returncode:
-            print(f"{output}\n{name}: FAILED after {took}, exit status {process.returncode}", flush=True)
-        else:
-            print(f"{name}: ok after {took} ({output.splitlines()[-1]})", flush=True)
-            if "\nFLAKY " in output:
-                print(output[output.index("= FLAKY =") :], flush=True)
-        return process.returncode == 0
-
-    def stop(self) -> None:
-        """Tell the running jobs to clean up and exit."""
-        for process in self._running:
-            process.terminate()
-
-
-def main(arguments: list[str]) -> int:
-    suites = {"quick": quick, "full": full}
-    if len(arguments) != 1 or arguments[0] not in suites:
-        print(f"usage: python -m tests.platforms.suites {'|'.join(suites)}", file=sys.stderr)
-        return 2
-    jobs, runner = suites[arguments[0]](), Runner(JOB_LIMITS_S[arguments[0]])
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        try:
-            failed = list(pool.map(runner.passes, jobs)).count(False)
-        except KeyboardInterrupt:
-            pool.shutdown(wait=False, cancel_futures=True)
-            runner.stop()
-            return 128 + signal.SIGINT
-    print(f"platforms: {failed} of {len(jobs)} jobs failed" if failed else "platforms: no job failed")
-    return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

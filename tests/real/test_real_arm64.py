@@ -14,7 +14,7 @@ from meshctl.lab.host import wait_for
 from tests.platforms import arm64
 from tests.platforms.common import CHECKOUT
 
-pytestmark = pytest.mark.timeout(4 * 3600)
+pytestmark = [pytest.mark.emulated, pytest.mark.timeout(4 * 3600)]
 
 PATIENCE_S = 1200.0
 PAGE_BYTES = {"6.1": 4096, "6.12-16k": 16384}

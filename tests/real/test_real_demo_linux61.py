@@ -3,7 +3,7 @@
 import pytest
 from platformdemo import run_demo
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.ci, pytest.mark.emulated, pytest.mark.timeout(3600)]
 
 
 def test_the_demo_passes(record_property):
