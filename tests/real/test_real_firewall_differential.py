@@ -172,7 +172,8 @@ def sites(count, docker):
         lan.remove()
 
 
-CASES = [(docker, firewall) for docker in (20, 26, 28) for firewall in START]
+CASES = [(20, "ufw"), (26, "no firewall"), (26, "firewalld"), *((28, firewall) for firewall in START)]
+"""Docker 28 changed its firewall rules, so each firewall meets it and one earlier version."""
 OTHERS = ("lan>far", "far>lan", "lan>host", "far>host")
 DOCKERS = (
     "lan>db",

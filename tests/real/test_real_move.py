@@ -186,7 +186,16 @@ WITH_MESHCTL = (
     restore_after_the_death_of_the_databases_host,
     remove_meshd,
 )
-TASKS = {20: WITH_COMPOSE_1, 26: WITH_MESHCTL, 28: WITH_MESHCTL}
+WITH_OLDEST_COMPOSE_2 = (
+    form_a_cluster,
+    place_the_services,
+    switch_over,
+    update_the_application,
+    roll_back_a_failed_migration,
+    move_services,
+)
+"""The tasks in which Compose decides which containers to recreate."""
+TASKS = {20: WITH_COMPOSE_1, 26: WITH_OLDEST_COMPOSE_2, 28: WITH_MESHCTL}
 
 
 @pytest.mark.parametrize("docker", TASKS)

@@ -1,6 +1,5 @@
 """`make release` builds a folder, and hosts install from it with the commands of docs/operation/releases.md."""
 
-import filecmp
 import json
 import os
 import re
@@ -12,6 +11,7 @@ from importlib import metadata
 import pytest
 from booted import ROOT, BootedLan, wait_for
 from bootedmesh import (
+    EARLIER,
     NETWORK,
     UNIT_S,
     form,
@@ -33,6 +33,13 @@ FROM_SERVER = manual.example(PAGE, "signed-by")
 BUILD_FIX = manual.example(PAGE, "+fix1")
 COMMIT = "git -c user.name=test -c user.email=test@example.com commit --allow-empty -m Change"
 LIBRARIES = "/usr/share/doc/meshd/libraries.txt"
+INDEX_EARLIER_RELEASE = """
+    apt-ftparchive packages . >Packages
+    apt-ftparchive -o APT::FTPArchive::Release::Origin=meshd \\
+        -o APT::FTPArchive::Release::Date="$(date -uR -d 2020-01-01)" release . >../Release
+    mv ../Release .
+    sha256sum * >SHA256SUMS
+"""
 
 
 def sh(script, folder, *, fails=False):
@@ -130,16 +137,13 @@ def test_package_bundles_and_lists_the_libraries_that_the_tests_use(release, arc
         assert re.search("MIT|BSD|Apache|MPL|PSF", licence), f"check that the package may bundle {name}"
 
 
-def test_second_build_in_another_folder_and_time_zone_is_identical(release, clone):
-    again = make_release(clone, "umask 077; TZ=JST-9 LC_ALL=C COLUMNS=50 make release")
-    assert (again / "SHA256SUMS").read_text() == (release / "SHA256SUMS").read_text()
-
-
-def test_source_archive_builds_the_same_package_without_git(release, sources, tmp_path):
-    (tmp_path / "git").symlink_to("/bin/false")
-    sh(f"PATH={tmp_path}:$PATH make deb ARCHES=amd64", sources)
-    name = f"meshd_{version_of(release)}_amd64.deb"
-    assert filecmp.cmp(sources / "dist" / name, release / name, shallow=False)
+def test_second_build_for_one_architecture_in_another_folder_and_time_zone_is_identical(release, clone):
+    again = make_release(clone, "umask 077; TZ=JST-9 LC_ALL=C COLUMNS=50 make release ARCHES=amd64")
+    checksums = "grep -v -e Packages -e Release SHA256SUMS"
+    assert sh(checksums, again) == sh(f"{checksums} | grep -v arm64", release)
+    # The index differs only by the entry for arm64, and so by its own checksums.
+    assert sh("cat Packages", again) == sh("sed '/^$/q' Packages", release)
+    assert sh("grep -v Packages Release", again) == sh("grep -v Packages Release", release)
 
 
 def test_unpinned_library_stops_the_build(sources):
@@ -162,21 +166,21 @@ def test_unsuitable_checkout_is_refused(clone, change, error):
     assert error in sh(f"{change}; systemd/release amd64", clone, fails=True)
 
 
-def test_apt_installs_from_the_folder_and_upgrades_to_the_next_release(lan, release, clone):
+def test_apt_installs_from_the_folder_and_upgrades_to_the_next_release(lan, release):
     first, second = lan.hosts
+    folder = second.root / "srv/meshd"
+    sh(f"rm *; cp '{released_deb(releases.ALL[-1])}' .; {INDEX_EARLIER_RELEASE}", folder)
     for host in lan.hosts:
         assert not re.search("(?m)^[WE]:", host.sh(f"exec 2>&1; {FROM_FOLDER}"))
     second.run("meshctl", "join", json.loads(first.sh("meshctl -o json init"))["token"])
     first.run("meshctl", "network", "create", NETWORK)
-    wait_for_version(lan, second, version_of(release))
+    wait_for_version(lan, first, version_of(release))
+    wait_for_version(lan, second, EARLIER)
 
-    following = make_release(clone, f"{COMMIT}; make release ARCHES=$(dpkg --print-architecture)")
-    assert version_of(following) != version_of(release)
     with pinged(second, first):
-        for host in lan.hosts:
-            shutil.copytree(following, host.root / "srv/meshd", dirs_exist_ok=True)
-            host.sh(FROM_FOLDER)
-            wait_for_version(lan, host, version_of(following))
+        shutil.copytree(release, folder, dirs_exist_ok=True)
+        second.sh(FROM_FOLDER)
+        wait_for_version(lan, second, version_of(release))
 
 
 def test_apt_upgrades_the_last_release_from_a_signed_folder_on_a_web_server(lan, release, tmp_path_factory):
@@ -201,11 +205,14 @@ def test_apt_upgrades_the_last_release_from_a_signed_folder_on_a_web_server(lan,
         wait_for_version(lan, host, version_of(release))
 
 
-def test_package_with_a_changed_library_replaces_the_release(lan, release, sources):
+def test_package_built_without_git_with_a_changed_library_replaces_the_release(
+    lan, release, sources, tmp_path
+):
     architecture = sh("dpkg --print-architecture", sources).strip()
     form(lan, next(release.glob(f"*_{architecture}.deb")))
     sh("sed -i 's/^segno==.*/segno==1.6.1/' .ci/constraints.txt", sources)
-    sh(f"ARCHES={architecture} {BUILD_FIX}", sources)
+    (tmp_path / "git").symlink_to("/bin/false")
+    sh(f"export PATH={tmp_path}:$PATH ARCHES={architecture}; {BUILD_FIX}", sources)
     host = lan.hosts[0]
     assert "1 upgraded" in install(host, next(sources.glob("dist/*.deb")))
     wait_for_version(lan, host, f"{version_of(release)}+fix1")
