@@ -28,7 +28,7 @@ class Selection(NamedTuple):
 SELECTIONS = {
     "docker28": Selection("docker", "tests/real", 0.5, ("MESHD_DOCKER=28",)),
     "runtimes": Selection("real and not (docker or emulated)", "tests/real", 0.5),
-    "docker26": Selection("every_docker", "tests/real", 0.5, ("MESHD_DOCKER=26",)),
+    "docker26": Selection("every_docker or also_docker26", "tests/real", 0.5, ("MESHD_DOCKER=26",)),
     "docker20": Selection("every_docker", "tests/real", 0.5, ("MESHD_DOCKER=20",)),
     "labs": Selection("long and not (real or alone)", "tests", 0.25),
     "large": Selection("alone", "tests/lab", math.inf, options=("-s",)),

@@ -71,6 +71,7 @@ def composed(tmp_path: Path) -> Iterator[list[Compose]]:
     "compose", "up", "recreate", "restart", "scale", "down", "ipv4_address and ipv6_address"
 )
 @pytest.mark.ci
+@pytest.mark.every_docker
 def test_services_of_one_file_meet_across_hosts(composed: list[Compose], record_property) -> None:
     here, there = composed
     docker = here.engine.well("version", "--format", "{{.Server.Version}}")

@@ -107,6 +107,7 @@ def wait_until_said(folder, words):
 
 
 @pytest.mark.ci
+@pytest.mark.also_docker26
 def test_one_command_deploys_updates_and_removes_a_project(first, folders):
     write_project(first, SHOP, "[ssh]", 'host2 = "deploy@host2"', api=BOTH)
     deployed = json.loads(first(f"{UP} --json 2>/dev/null"))
@@ -248,6 +249,7 @@ def test_a_published_service_goes_from_one_host_to_several_and_back(first, folde
         assert first("busybox wget -qO- 192.0.2.2:8080 192.0.2.3:8080").split() == ["hello"] * 2
 
 
+@pytest.mark.also_docker26
 def test_a_fixed_address_moves_and_restarts_its_dependant_on_another_host(first, folders):
     services = """
 services:

@@ -157,6 +157,7 @@ def test_a_failed_load_changes_no_container(folders):
     assert marks(origin) == [[], [], []]
 
 
+@pytest.mark.also_docker26
 def test_a_local_up_builds_and_pulls_on_request(folders):
     first = folders[0]
     image = f"{REGISTRY}/{first.project}:stable"
@@ -170,6 +171,7 @@ def test_a_local_up_builds_and_pulls_on_request(folders):
     assert versions([first]) == ["3"]
 
 
+@pytest.mark.also_docker26
 def test_ps_marks_a_replica_that_plain_compose_has_changed(folders):
     first, second, third = folders
     check = {"test": "true", "interval": "5s"}

@@ -70,6 +70,7 @@ def recreated(folder, typed_in, line):
     return {name for name, container in folder.containers().items() if before[name] != container}
 
 
+@pytest.mark.also_docker26
 def test_a_modular_project_runs_on_an_empty_host_and_can_be_deployed_from_there(folders):
     one, two, _ = folders
     for name, text in MODULAR.items():
@@ -91,6 +92,7 @@ def test_a_modular_project_runs_on_an_empty_host_and_can_be_deployed_from_there(
     two("test ! -e compose.override.yaml")
 
 
+@pytest.mark.also_docker26
 def test_a_changed_input_recreates_only_its_service(folders):
     one, two, _ = folders
     write_configured_project(one)

@@ -114,6 +114,7 @@ def test_a_service_with_a_volume_on_two_hosts_is_reported(pair):
 
 
 @pytest.mark.remedy("compose-projects")
+@pytest.mark.every_docker
 def test_projects_stay_apart(pair):
     here, there = pair
     shop = Project(here, "shop").up(PUBLIC)
@@ -136,6 +137,7 @@ def test_projects_stay_apart(pair):
 
 
 @pytest.mark.remedy("service-label")
+@pytest.mark.every_docker
 def test_the_service_follows_the_compose_file(pair):
     here, there = pair
     first, second = (Project(engine, "shop").up(PUBLIC) for engine in pair)

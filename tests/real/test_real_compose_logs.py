@@ -45,6 +45,7 @@ def leftovers(lab):
     return [line for line in lines if line.startswith("docker ") or "compose worker" in line]
 
 
+@pytest.mark.also_docker26
 def test_the_lines_of_all_hosts_are_ordered_by_time(folders, origin):
     run(folders[2], "db", "echo ready")
     run(origin, "api", "echo failed >&2")

@@ -43,6 +43,7 @@ def sh(host: Host, script: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.every_docker
 def test_a_project_that_has_never_used_meshd_is_seen_from_another_host(lab: Lab, tmp_path: Path) -> None:
     one, two = lab.hosts
     (tmp_path / "compose.yaml").write_text(SHOP)
@@ -87,7 +88,7 @@ def test_a_project_that_has_never_used_meshd_is_seen_from_another_host(lab: Lab,
 
 
 @pytest.mark.remedy("compose-networks")
-@pytest.mark.parametrize("by_hand", [False, True])
+@pytest.mark.parametrize("by_hand", [False, pytest.param(True, marks=pytest.mark.every_docker)])
 @pytest.mark.parametrize("network", ["{driver: meshd}", "{driver: meshd, ipam: {driver: meshd}}"])
 def test_a_project_with_driver_meshd_is_connected_after_the_advice(
     lab: Lab, network: str, by_hand: bool

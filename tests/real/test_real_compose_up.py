@@ -68,6 +68,7 @@ volumes: {lists: {}}
 
 
 @pytest.mark.ci
+@pytest.mark.also_docker26
 def test_a_running_project_is_taken_over_with_its_data_and_addresses_and_can_return(folders):
     first, second, _ = folders
     write(folders, "docker-compose.yml", HEAD + FILTER)
@@ -165,6 +166,7 @@ def test_a_service_moves_only_after_its_data(folders):
     assert f"{first.project}_rows" in first("docker volume ls")
 
 
+@pytest.mark.also_docker26
 def test_includes_overrides_profiles_and_sidecars_also_work_with_plain_commands(folders):
     first, second, _ = folders
     main = """
@@ -271,6 +273,7 @@ def test_a_subnet_that_docker_holds_on_several_hosts_is_refused_before_anything_
     first.inside("app", "wget -qO- db")
 
 
+@pytest.mark.also_docker26
 def test_optional_dependencies_and_restarts_work_as_in_compose(folders):
     first = folders[0]
     services = """

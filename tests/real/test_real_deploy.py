@@ -3,6 +3,7 @@
 An ordinary user types each command on a terminal. The user's key is only in an ssh-agent, and root has none.
 """
 
+import os
 import re
 import statistics
 import subprocess
@@ -18,8 +19,9 @@ from tests.support import dockers, manual
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2700)]
 
 UP = "meshctl compose up --all"
-UPDATES = 20
-TIMED_ROUNDS = 7
+MEASURING = os.environ.get("MESHD_MEASURE") == "1"  # for the figures in docs/reference/performance.md
+UPDATES = 20 if MEASURING else 4
+TIMED_ROUNDS = 7 if MEASURING else 1
 COMMAND_S = 600
 PASSWORD = "two words $HOME"
 SUDOERS = "/etc/sudoers.d/deploy"

@@ -79,6 +79,7 @@ def no_ping_is_lost(source: Engine, name: str, address: str) -> Iterator[None]:
 
 
 @pytest.mark.conforms("docker", "run", "stop", "start", "connect", "disconnect", "rm", "beside meshctl run")
+@pytest.mark.every_docker
 def test_containers_of_three_engines_and_a_process_meet(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -221,6 +222,7 @@ def test_a_container_that_fails_is_started_again_and_reached_again(
 
 
 @pytest.mark.conforms("docker", "run --ip --mac-address", "restart keeps the MAC")
+@pytest.mark.every_docker
 def test_a_fixed_address_and_its_mac_last_through_restarts(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -245,6 +247,7 @@ def test_a_fixed_address_and_its_mac_last_through_restarts(
 
 @pytest.mark.conforms("docker", "run --ip --ip6", "Compose's ipv4_address and ipv6_address")
 @pytest.mark.parametrize("own_ipam", [False, True], ids=["meshd's IPAM", "Docker's IPAM"])
+@pytest.mark.every_docker
 def test_an_address_of_each_family_lasts_through_restarts(
     engines: list[Engine], new_network: NewNetwork, *, own_ipam: bool
 ) -> None:
@@ -274,6 +277,7 @@ def test_an_address_of_each_family_lasts_through_restarts(
 
 
 @pytest.mark.conforms("docker", "run -p", "run -P range", "network create --internal")
+@pytest.mark.every_docker
 def test_published_ports_and_networks_without_a_way_out(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -319,6 +323,7 @@ def test_a_container_with_a_public_address_is_asked_at_it(
 
 
 @pytest.mark.conforms("docker", "dockerd kill -9", "dockerd stop, start", "--restart always")
+@pytest.mark.every_docker
 def test_dockerd_is_killed_and_stopped_and_its_containers_come_back(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -341,6 +346,7 @@ def test_dockerd_is_killed_and_stopped_and_its_containers_come_back(
 
 
 @pytest.mark.conforms("docker", "--live-restore")
+@pytest.mark.every_docker
 def test_with_live_restore_no_packet_is_lost_while_dockerd_is_away(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -387,6 +393,7 @@ def test_meshd_is_killed_under_traffic_and_goes_on_where_it_was(
 
 
 @pytest.mark.conforms("docker", "rm while meshd is down", "run while meshd starts")
+@pytest.mark.every_docker
 def test_what_is_removed_while_meshd_is_away_is_released_when_it_is_back(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -465,6 +472,7 @@ def test_a_reboot_brings_networks_and_containers_back(
 
 
 @pytest.mark.conforms("docker", "network of its own, by --subnet", "--ip-range", "--aux-address")
+@pytest.mark.every_docker
 def test_networks_of_dockers_own_are_joined_by_their_subnet(
     engines: list[Engine], new_network: NewNetwork
 ) -> None:
@@ -525,6 +533,7 @@ BAD = {
 
 
 @pytest.mark.conforms("docker", "bad input")
+@pytest.mark.every_docker
 def test_what_cannot_be_is_told_in_a_sentence(engines: list[Engine], new_network: NewNetwork) -> None:
     blue = new_network()
     one = engines[0]
@@ -572,6 +581,7 @@ def test_a_container_finds_others_on_all_its_networks_by_the_resolver_that_it_is
 
 
 @pytest.mark.conforms("docker", "names = true", "driver-opt name, alias")
+@pytest.mark.every_docker
 def test_names_and_aliases_are_read_in_the_background(
     real_lab: Lab, engines: list[Engine], new_network: NewNetwork
 ) -> None:

@@ -53,6 +53,7 @@ def addresses(engine: Engine) -> Addresses:
     }
 
 
+@pytest.mark.every_docker
 def test_containers_keep_their_addresses_in_any_order_beside_a_new_one(engine: Engine) -> None:
     with engine.names_are_read():
         before = start(engine)
@@ -76,6 +77,7 @@ def test_containers_keep_their_addresses_in_any_order_beside_a_new_one(engine: E
 
 
 @pytest.mark.parametrize("engine", ["default"], indirect=True)
+@pytest.mark.every_docker
 def test_containers_that_start_together_keep_their_addresses_also_after_a_power_cut(engine: Engine) -> None:
     def together(verb: str) -> None:
         with ThreadPoolExecutor() as pool:
@@ -128,6 +130,7 @@ class Project:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("engine", ["default"], indirect=True)
+@pytest.mark.every_docker
 def test_a_compose_project_keeps_its_addresses_through_every_kind_of_update(engine: Engine) -> None:
     project = Project(engine, 12)
     with engine.names_are_read(), ThreadPoolExecutor() as pool:
@@ -185,6 +188,7 @@ def test_containers_that_cannot_be_identified_get_fresh_addresses_and_status_say
 
 
 @pytest.mark.parametrize("engine", ["default"], indirect=True)
+@pytest.mark.every_docker
 def test_stopped_containers_can_be_archived_and_started_even_if_the_helper_hangs(engine: Engine) -> None:
     def archive():
         return engine.inside("timeout", "90", "tar", "-cf", f"{engine.dir}/backup.tar", f"{engine.dir}/data")

@@ -70,6 +70,7 @@ def wiki(connected):
 
 
 @pytest.mark.remedy("container-crashed")
+@pytest.mark.every_docker
 def test_only_crashes_raise_alarms_and_each_alarm_ends_with_its_cause(wiki):
     here, docker = wiki
     for name in ("db", "reloaded", "stopped", "killed", "restarted"):

@@ -295,7 +295,15 @@ def site(lab, tmp_path_factory):
         yield Site(engines)
 
 
-@pytest.mark.parametrize("name", HEALTHY)
+def on_every_docker(cases, *names):
+    """Return the cases as parameters. ``names`` are those that depend on Docker's resolver or firewall rules."""
+    assert {*names} <= {*cases}
+    return [pytest.param(name, marks=pytest.mark.every_docker if name in names else ()) for name in cases]
+
+
+@pytest.mark.parametrize(
+    "name", on_every_docker(HEALTHY, "internal network", "outside name", "port published by Docker")
+)
 def test_a_healthy_setup_gets_no_warning(site, name):
     case = HEALTHY[name]
     with site.set_up(case):
@@ -308,7 +316,16 @@ def test_a_healthy_setup_gets_no_warning(site, name):
         assert "no problems found" in doctor.stdout
 
 
-@pytest.mark.parametrize("name", BROKEN)
+@pytest.mark.parametrize(
+    "name",
+    on_every_docker(
+        BROKEN,
+        "--dns without a server",
+        "NAT rules flushed",
+        "DOCKER-USER",
+        "DOCKER-USER before a port published by Docker",
+    ),
+)
 def test_the_cause_is_named_and_its_remedy_works(site, name):
     case = BROKEN[name]
     with site.set_up(case):
@@ -327,6 +344,7 @@ def test_the_cause_is_named_and_its_remedy_works(site, name):
         wait_for("trace finds nothing wrong", 3 * SETTLE_S, lambda: not site.trace(case)[0])
 
 
+@pytest.mark.every_docker
 def test_a_port_that_docker_publishes_leads_to_its_container(site):
     idle = f"host2: docker run -d --name plain -p 8081:8000 {IMAGE}"
     case, engine = Case((BOTH[0], idle), to="192.0.2.2", port=8081), site.engines["host2"]

@@ -150,12 +150,14 @@ def all_is_well(world):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("servers", [(FIRST,), (STUB,), (FIRST6,), (CLOSED,), ()], ids=str)
+@pytest.mark.every_docker
 def test_a_containers_first_lookup_finds_a_name_on_another_host(helped, programs, servers):
     use_resolvers(helped, *servers)
     for library, network in (("glibc", "blue"), ("musl", "back")):
         assert first_lookup(helped, programs, library, network, "db") == [sorted(helped.db[network])]
 
 
+@pytest.mark.every_docker
 def test_containers_that_start_at_once_all_find_the_name_at_their_first_lookup(helped, programs):
     with ThreadPoolExecutor(8) as pool:
         found = [*pool.map(lambda _: first_lookup(helped, programs, "musl", "back", "db"), range(24))]
@@ -182,6 +184,7 @@ def test_each_container_sees_the_names_of_its_own_networks(helped):
     all_is_well(helped)
 
 
+@pytest.mark.every_docker
 def test_an_internal_network_leaks_no_query(helped):
     engine = helped.engine
     engine.run("worker", "back")
@@ -199,6 +202,7 @@ def test_an_internal_network_leaks_no_query(helped):
     assert ask(helped, "worker", "db") == helped.db["back"]
 
 
+@pytest.mark.every_docker
 def test_dockers_own_names_come_first(helped, programs):
     engine = helped.engine
     engine.run("local", "own", "--network-alias", "DB")
@@ -218,6 +222,7 @@ def test_dockers_own_names_come_first(helped, programs):
     becomes(helped.db["green"], ask, helped, "app", "db")
 
 
+@pytest.mark.every_docker
 def test_local_and_remote_containers_get_the_same_form_of_answer(helped):
     helped.engine.run("near", "green")
     helped.engine.run("app", "green")
@@ -288,6 +293,7 @@ def test_a_container_whose_resolv_conf_bypasses_meshd_is_reported(helped):
     all_is_well(helped)
 
 
+@pytest.mark.every_docker
 def test_a_short_name_resolves_if_the_host_sets_ndots(helped, programs):
     use_resolvers(helped, STUB, options="search corp.example\noptions ndots:2\n")
     restart(helped.host)
@@ -335,6 +341,7 @@ def test_no_name_is_denied_while_the_daemon_or_the_helper_is_away(helped, fault)
     becomes(OUTSIDE, ask, helped, "app", "example.org", tcp=True)
 
 
+@pytest.mark.every_docker
 def test_names_resolve_during_and_after_a_restart_of_docker(helped):
     engine = helped.engine
     engine.run("app", "green")
@@ -349,6 +356,7 @@ def test_names_resolve_during_and_after_a_restart_of_docker(helped):
         becomes(OUTSIDE, dnssite.look_up, sock, "example.org")
 
 
+@pytest.mark.every_docker
 def test_the_namespace_of_a_removed_container_is_released(helped):
     def sockets():
         pids = (helped.host.pid, helped.helpers[-1].pid)
@@ -381,6 +389,7 @@ def test_a_firewall_in_a_container_is_reported_and_traced(helped):
 
 
 @pytest.mark.remedy("docker-dns")
+@pytest.mark.every_docker
 def test_without_the_helper_the_printed_command_changes_dockers_settings(bare):
     engine, host = bare.engine, bare.host
     use_resolvers(bare, STUB, FIRST)

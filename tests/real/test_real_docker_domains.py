@@ -78,6 +78,7 @@ def first_packet_passes(world, open_socket, ip, seconds=ANSWER_S):
 @pytest.mark.parametrize(
     ("resolver", "flags"), [(FIRST, ()), (STUB, ()), (FIRST, ("--dns", SECOND))], ids=str
 )
+@pytest.mark.every_docker
 def test_a_lookup_through_the_proxy_opens_its_addresses(world, worker, resolver, flags):
     open_socket = worker(resolver, *flags)
     for number, transport in ((2, socket.SOCK_DGRAM), (3, socket.SOCK_STREAM)):
@@ -92,6 +93,7 @@ def test_a_lookup_through_the_proxy_opens_its_addresses(world, worker, resolver,
         assert not first_packet_passes(world, open_socket, PUBLIC[1], SILENCE_S)
 
 
+@pytest.mark.every_docker
 def test_a_containers_first_action_may_be_a_call_to_the_domain(world):
     assert world.host.run("sh", "-c", f"echo nameserver {FIRST} >/etc/resolv.conf").returncode == 0
     call = ("sh", "-c", f"(echo; sleep 3) | nc -w 10 api.example.com {PORT}")

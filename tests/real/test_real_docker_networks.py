@@ -63,6 +63,7 @@ def test_all_leaves_out_what_docker_has_under_another_name_or_made_itself(engine
 
 
 @pytest.mark.parametrize("has_run", [False, True])
+@pytest.mark.every_docker
 def test_a_network_stays_while_a_stopped_container_needs_it(engine: Engine, has_run: bool) -> None:
     engine.join("blue")
     engine.well("run" if has_run else "create", "--name", "web", "--network", "blue", IMAGE, "true")

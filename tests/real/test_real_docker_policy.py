@@ -44,6 +44,7 @@ def test_a_container_is_closed_until_its_labels_have_arrived(engines):
 
 
 @pytest.mark.parametrize("options", [(), ("--encrypted",)], ids=["plain", "encrypted"])
+@pytest.mark.every_docker
 def test_a_containers_first_packet_is_judged_by_its_labels_and_names(engines, tunnels, options):
     (engine, other), network = engines[:2], f"first{len(options)}"
     host = engine.host

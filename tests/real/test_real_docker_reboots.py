@@ -30,6 +30,7 @@ def host(packages, tmp_path):
         lan.remove()
 
 
+@pytest.mark.also_docker26
 def test_many_containers_keep_their_addresses_when_recreated_rebooted_and_cut_off(host):
     names = [f"c{i}" for i in range(COUNT)]
 

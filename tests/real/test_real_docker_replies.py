@@ -52,6 +52,7 @@ def default_network(engine):
 
 
 @pytest.mark.parametrize("other", ["app_default", "amber"])
+@pytest.mark.every_docker
 def test_a_backend_answers_after_another_network_has_taken_its_default_route(real_lab, engine, other):
     with engine.names_are_read():
         engine.run("web1", "blue", *LABEL, "--sysctl", "net.ipv4.conf.all.rp_filter=1", command=SERVER)

@@ -43,6 +43,7 @@ def wait_endpoint(engine, name, **fields):
 
 
 @pytest.mark.conforms("docker", "labels")
+@pytest.mark.every_docker
 def test_a_containers_own_labels_count_and_its_images_do_not(pair):
     here, there = pair
     changes = ("-c", "LABEL meshd.label.role=admin", "-c", 'LABEL meshd.service="db 5432"')
@@ -57,6 +58,7 @@ def test_a_containers_own_labels_count_and_its_images_do_not(pair):
 
 
 @pytest.mark.conforms("docker", "health status", "stop signal")
+@pytest.mark.every_docker
 def test_dockers_health_status_and_stop_signal_take_a_container_out(pair):
     here, there = pair
     check = ("--health-cmd", "test -e /tmp/up", "--health-interval", "300ms", "--health-retries", "1")

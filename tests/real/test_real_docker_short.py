@@ -47,6 +47,7 @@ def check_names_beside_a_bridge_network(engine: Engine) -> None:
 
 @pytest.mark.conforms("docker", "network create", "run", "rm", "network rm")
 @pytest.mark.parametrize("beside_a_bridge", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.every_docker
 def test_containers_of_two_engines_ping_each_other_and_leave_nothing(
     tmp_path: Path, beside_a_bridge: bool
 ) -> None:

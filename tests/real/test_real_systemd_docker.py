@@ -84,6 +84,7 @@ def attached(host: BootedHost) -> list[tuple[str, str]]:
     return sorted((row["host"], row["ips"][0].split("/")[0]) for row in found)
 
 
+@pytest.mark.every_docker
 def test_containers_of_two_hosts_reach_each_other(lan: BootedLan) -> None:
     first, second = lan.hosts
     assert first.sh("systemctl is-active docker meshd meshd-docker.socket").split() == ["active"] * 3
@@ -95,6 +96,7 @@ def test_containers_of_two_hosts_reach_each_other(lan: BootedLan) -> None:
         assert attached(host) == [("host1", address(first)), ("host2", address(second))]
 
 
+@pytest.mark.every_docker
 def test_containers_find_each_other_by_dockers_names(lan: BootedLan) -> None:
     """Nothing is configured for it: a program of its own reads the names for the daemon."""
     first, second = lan.hosts
@@ -134,6 +136,7 @@ def test_meshd_restarts_beside_docker_without_a_packet_lost(lan: BootedLan, comm
     "command",
     ["systemctl restart docker", "systemctl kill --signal=SIGKILL docker.service containerd.service"],
 )
+@pytest.mark.every_docker
 def test_docker_restarts_and_its_containers_are_on_their_network_again(lan: BootedLan, command: str) -> None:
     first, second = lan.hosts
     first.sh(command)
@@ -160,6 +163,7 @@ REQUESTS = (
 )
 
 
+@pytest.mark.every_docker
 def test_a_reboot_loses_no_request_to_a_name_that_another_host_serves_too(
     lan: BootedLan, record_property: Callable[[str, object], None]
 ) -> None:
@@ -310,6 +314,7 @@ def test_docker_attaches_containers_after_the_advice_for_its_plugin_socket(
 
 
 @pytest.mark.remedy("docker-names")
+@pytest.mark.every_docker
 def test_the_unit_gives_an_internal_network_names_and_is_missed_when_it_stops(lan: BootedLan) -> None:
     first, second = lan.hosts
 

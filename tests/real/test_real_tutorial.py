@@ -74,6 +74,7 @@ def test_deployment_from_a_folder_that_lab_hosts_share_is_refused(lab, tmp_path)
     assert not list(tmp_path.glob("shop/*override*"))
 
 
+@pytest.mark.also_docker26
 def test_the_tutorial_works_as_printed(lab, tmp_path):
     shell = Shell(lab)
     shell(COPY.host, COPY.line).check_returncode()
