@@ -1,6 +1,6 @@
 """The ``guest`` marker: ``@pytest.mark.guest("ipvlan", ...)`` names the link types that a test needs.
 
-``make test-real`` runs every test with this marker on Debian's kernels, which have all of these types. On
+``make test-real`` runs these tests on Debian's Linux 6.1 (suites.py), which has all of these types. On
 another kernel the test is skipped if a type is missing."""
 
 import os
