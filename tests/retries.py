@@ -69,7 +69,7 @@ def uses_real_processes(item) -> bool:
 
 def why_final(call, report) -> str:
     """Return why a failure must not be retried, or "" if it may be."""
-    errors = list(_with_causes(call.excinfo.value)) if call.excinfo else []
+    errors = list(with_causes(call.excinfo.value)) if call.excinfo else []
     if any(isinstance(error, BrokenPromiseError) for error in errors):
         return "a safety promise was broken"
     output = "\n".join([*map(str, errors), *(text for _, text in report.sections)])
@@ -78,7 +78,7 @@ def why_final(call, report) -> str:
     return ""
 
 
-def _with_causes(error: BaseException) -> Iterator[BaseException]:
+def with_causes(error: BaseException) -> Iterator[BaseException]:
     """Yield an exception, the members of its groups, and the exceptions that were being handled."""
     waiting, seen = [error], set()
     while waiting:

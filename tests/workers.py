@@ -14,11 +14,17 @@ from multiprocessing.connection import wait
 
 import pytest
 
-from tests.retries import Retries, uses_real_processes
+from tests.retries import Retries, uses_real_processes, with_causes
 
 
 def pytest_addoption(parser):
     parser.addoption("--workers", type=int, default=0, metavar="N", help="run N test files at a time")
+
+
+def pytest_exception_interact(node, call):
+    """Stop after an interrupt that pytest took for a failure, because a nursery or a failing cleanup wrapped it."""
+    if any(isinstance(error, KeyboardInterrupt) for error in with_causes(call.excinfo.value)):
+        node.session.shouldstop = "interrupted"
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -30,7 +30,7 @@ def main() -> int:
         if options.minutes is not None or options.cores is not None:
             parser.error("arguments for pytest cannot be combined with a limit on minutes or cores")
         command = parts.SELECTIONS[options.parts[0]].pytest("--progress", "--workers=4", *options.pytest)
-        os.execvp(command[0], command)
+        os.execvp(command[0], command)  # noqa: S606 - pytest must get Ctrl-C only once
 
     cores = options.cores or len(os.sched_getaffinity(0))
     budget_s = math.inf if options.minutes is None else options.minutes * 60

@@ -48,6 +48,22 @@ def test_an_interrupt_reaches_the_workers_and_waits_for_their_teardown(tmp_path)
     assert (tmp_path / "released").exists()
 
 
+def test_an_interrupt_stops_the_tests_although_a_failing_cleanup_replaces_it(tmp_path):
+    tests = """
+def test_interrupted(resource):
+    try:
+        signal.raise_signal(signal.SIGINT)
+    finally:
+        raise ConnectionError
+
+def test_next(): pathlib.Path("continued").touch()
+"""
+    done = run(tmp_path, "--workers=0", a=tests)
+    assert done.returncode == pytest.ExitCode.INTERRUPTED
+    assert (tmp_path / "released").exists()
+    assert not (tmp_path / "continued").exists()
+
+
 def test_no_skips_fails_a_skipped_test_and_progress_counts_it(tmp_path):
     done = run(tmp_path, "--no-skips", "--progress", a="def test_skips(): pytest.skip('needs a program')")
     assert done.returncode == pytest.ExitCode.TESTS_FAILED
