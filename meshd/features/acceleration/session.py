@@ -62,13 +62,14 @@ class Session:
                     await self._retry.wait()
                 pause_s = min(2 * pause_s, RETRY_S[1])
         finally:
-            cluster.alarms.clear(INACTIVE)
-            cluster.alarms.clear(firewalls.STATEFUL)
             if cluster.left.is_set() or not cluster.settings.acceleration.enabled:
                 with trio.CancelScope(shield=True):
                     await leftovers.remove_filters_and_table(
                         cluster.reconciler, self._rules, cluster.settings.vxlan.port
                     )
+            # Only now: until the session ends, status shows its problem, and a review may raise the alarm.
+            cluster.alarms.clear(INACTIVE)
+            cluster.alarms.clear(firewalls.STATEFUL)
 
     def retry(self) -> None:
         """Load the programs at once if that has failed, or else check the host again."""
