@@ -23,7 +23,7 @@ from meshctl.namespaces.resolver import MESHD
 from meshctl.progress import progress
 from meshctl.report import warn
 
-SURVEY_MODULE = "meshd.features.diagnose.inside"
+SURVEY_MODULE = "meshd.features.diagnose.inside_program"
 SURVEY_S = 30.0
 MESHD6 = "fd53::53"  # the IPv6 address of the daemon's name server
 DEVICES = {

@@ -1,7 +1,7 @@
 """Surveys a container's network namespace for `meshctl trace`.
 
-The daemon lacks the privilege to enter a container's namespace. meshctl, as root, therefore starts this
-module there as a program, with an ContainerSurveyRequest in JSON as its argument. It prints a Survey as JSON.
+The daemon lacks the privilege to enter a container's namespace. meshctl, as root, therefore starts
+inside_program.py there, with a ContainerSurveyRequest in JSON as its argument. It prints a Survey as JSON.
 """
 
 import errno
@@ -139,7 +139,8 @@ def _exhausted_ephemeral_range(asked: ContainerSurveyRequest) -> tuple[int, int]
     return None
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Print the survey that the program's argument asks for."""
     try:
         sys.stdout.buffer.write(
             msgspec.json.encode(
