@@ -123,7 +123,14 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     diagnose = DiagnoseFeature(
         DoctorContext(cluster, hosts.mtu_watch, monitor.local_checks),
         TraceContext(
-            cluster, services.service_table, served, dns.resolver, monitor.prober, judges, policy.judge_call
+            cluster,
+            services.service_table,
+            served,
+            dns.resolver,
+            monitor.prober,
+            judges,
+            policy.judge_call,
+            watched=[],
         ),
     )
     conflicts = ConflictsFeature(cluster, FEATURES)

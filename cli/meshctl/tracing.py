@@ -3,18 +3,18 @@
 import os
 import threading
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import click
 
 from meshctl.client import Client
-from meshctl.errors import NotFound
+from meshctl.errors import CommandError, NotFound
 from meshctl.namespaces import evidence, lookup
 from meshctl.namespaces.resolver import DOMAIN, MESHD
 from meshctl.table import escape_unprintable
 
-PROMPT_AFTER_S = 1.0  # by then, the daemon has either refused the trace or begun to watch
+WATCH_POLL_S = 1.0  # how often the daemon is asked whether it has begun to watch
 REPLICAS_MAX = 32
 
 Json = dict[str, Any]
@@ -226,12 +226,21 @@ def _trace_outside_client(client: Client, ends: Json, request: Json) -> Json:
         f"note: connect from {source['ip']} to {target['ip']} port {request['port']} now; "
         f"{target['host_name']} watches for {ends['watch_s']} s"
     )
-    prompt = threading.Timer(PROMPT_AFTER_S, click.echo, [escape_unprintable(note)], {"err": True})
-    prompt.start()
+    path = {key: request[key] for key in ("from", "to", "port")}
+    ended = threading.Event()
+
+    def prompt_when_watching() -> None:
+        while not ended.wait(WATCH_POLL_S):
+            with suppress(CommandError):  # the trace itself reports errors
+                if client.get("trace", **path).get("watching", True):  # 0.2.1987 does not say
+                    click.echo(escape_unprintable(note), err=True)
+                    return
+
+    threading.Thread(target=prompt_when_watching, daemon=True).start()
     try:
         return dict(client.post("trace", body=request)[1])
     finally:
-        prompt.cancel()
+        ended.set()
 
 
 def _ambiguous_name_warning(ends: Json, name: str) -> list[Json]:

@@ -41,3 +41,4 @@ class TraceContext(NamedTuple):
     judge_call: Callable[
         ["ServiceCall", str], Awaitable[PolicyVerdict]
     ]  # by all policies, for a Kubernetes Service
+    watched: list[tuple[str, str, int]]  # client, target and port of each trace that waits for a connection

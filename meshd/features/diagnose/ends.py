@@ -63,7 +63,8 @@ async def _describe_ends(trace: ResolvedTrace) -> Ends:
     target = trace.target
     text = trace.request.target
     if trace.network is None:
-        return Ends(source, target, here=False, mtu=0, watch_s=published.WATCH_S)
+        watching = (source.ip, target.ip, trace.port) in trace.context.watched
+        return Ends(source, target, here=False, mtu=0, watch_s=published.WATCH_S, watching=watching)
     local = [end.id for end in (source, target) if end.id and end.host == cluster.me.hex()]
     if trace.service is not None:
         port = next(iter(trace.backend_tcp_port_map), 0)

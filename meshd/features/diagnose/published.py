@@ -292,12 +292,17 @@ async def _trace_external_client(trace: ResolvedTrace, path: PathEvidence, serve
     counted = Survey()
     deadline = trio.current_time() + WATCH_S
     began = (await hosts.ask(evidence.BEGIN, inward, required=True)).get(host)
-    # Each survey covers about a second, and the client's packets may come at any time.
-    while began and trio.current_time() < deadline:
-        for each in (await hosts.ask(evidence.EXAMINE, back)).values():
-            legacy = tuple(dict.fromkeys(counted.legacy + each.legacy))
-            counted = Survey(counters=counted.counters | each.counters, legacy=legacy)
-        await trio.sleep(PAUSE_S)
+    connection = trace.source.ip, trace.target.ip, trace.port
+    trace.context.watched.append(connection)
+    try:
+        # Each survey covers about a second, and the client's packets may come at any time.
+        while began and trio.current_time() < deadline:
+            for each in (await hosts.ask(evidence.EXAMINE, back)).values():
+                legacy = tuple(dict.fromkeys(counted.legacy + each.legacy))
+                counted = Survey(counters=counted.counters | each.counters, legacy=legacy)
+            await trio.sleep(PAUSE_S)
+    finally:
+        trace.context.watched.remove(connection)
     seen = (await hosts.ask(evidence.END, inward, required=True)).get(host)
     if not began or seen is None:
         return replace(

@@ -68,6 +68,7 @@ class Ends(msgspec.Struct, frozen=True):
     If the target was given by name, ``dns_name`` is the full name under which the source should find it, and
     ``ipv6`` is its IPv6 address if both ends have one beside the address that is traced.
     If the source is a client outside the cluster, the trace waits ``watch_s`` seconds for its connections.
+    ``watching`` is true while such a trace, started on this host, would see a connection to the given port.
     ``behind`` has endpoints on this host to which the target, a service or a published port, forwards.
     ``replicas`` is empty unless the target has several, or is a Kubernetes Service. Each must then be
     traced by its id or address.
@@ -84,6 +85,7 @@ class Ends(msgspec.Struct, frozen=True):
     dns_name: str = ""
     ipv6: str = ""
     watch_s: int = 0
+    watching: bool = False
     behind: list[End] = []
     replicas: list[Replica] = []
     addresses: list[str] = []

@@ -28,8 +28,8 @@ async def trace(host, request):
     return await diagnose(host.features.diagnose.context, request)
 
 
-async def ends(host, source, target):
-    return await resolving.ends(host.features.diagnose.context, source, target)
+async def ends(host, source, target, port=None):
+    return await resolving.ends(host.features.diagnose.context, source, target, port)
 
 
 def judge(evidence):

@@ -1,9 +1,11 @@
 """Traces to a published port for a client outside the cluster."""
 
 import pytest
+import trio
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound, Unavailable
+from meshd.features.diagnose import relay
 from meshd.features.diagnose.evidence import BEGIN, END, EXAMINE
 from meshd.features.diagnose.facts import Reply, Route, Rule, Seen, Survey
 from meshd.features.diagnose.requests import TraceRequest
@@ -47,6 +49,27 @@ async def traced(site, **seen):
 async def test_only_a_whole_handshake_is_a_success(site, autojump_clock, seen, ok, words):
     found = await traced(site, **seen)
     assert (found.ok, words in found.verdict) == (ok, True), found
+
+
+async def test_watching_is_reported_only_while_a_slow_host_watches(site, autojump_clock, monkeypatch):
+    ask = relay.Hosts.ask
+
+    async def ask_slowly(*arguments, **options):
+        await trio.sleep(3)
+        return await ask(*arguments, **options)
+
+    async def watching(port=8080):
+        return (await ends(site.one, CLIENT, site.address, port)).watching
+
+    monkeypatch.setattr(relay.Hosts, "ask", ask_slowly)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(traced, site)
+        await trio.sleep(2)
+        assert not await watching()
+        await trio.sleep(8)
+        assert await watching()
+        assert not await watching(port=22)
+    assert not await watching()
 
 
 async def test_a_bad_route_back_is_only_a_warning_if_no_packet_arrives(site, autojump_clock):

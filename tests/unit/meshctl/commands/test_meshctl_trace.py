@@ -2,9 +2,12 @@
 
 import contextlib
 import os
+import threading
+from types import SimpleNamespace
 
 import pytest
 
+from meshctl import tracing
 from meshctl.namespaces import evidence, lookup, probe
 
 ENDS = {
@@ -42,6 +45,23 @@ def test_a_trace_ends_at_the_first_wrong_step_with_the_verdict_and_what_to_do(da
         "POST /v1/trace",
     ]
     assert daemon.requests[-1].body == {"from": "web", "to": "192.0.2.9", "port": 80}
+
+
+@pytest.mark.parametrize("polls", [[{"watching": False}, {"watching": True}], [{}]], ids=["slow", "0.2.1987"])
+def test_operator_is_asked_to_connect_once_the_daemon_watches(monkeypatch, polls):
+    ends = ENDS | {"watch_s": 15, "target": {"ip": "192.0.2.2", "host_name": "host2"}}
+    answers = iter(polls)
+    prompted = threading.Event()
+    monkeypatch.setattr(tracing, "WATCH_POLL_S", 0)
+    monkeypatch.setattr(tracing.click, "echo", lambda *_, **__: prompted.set())
+
+    def post(*_, **__):
+        assert prompted.wait(60)
+        assert list(answers) == []
+        return 200, WRONG
+
+    client = SimpleNamespace(get=lambda *_, **__: next(answers), post=post)
+    assert tracing._trace_outside_client(client, ends, {"from": "a", "to": "b", "port": 80}) == WRONG
 
 
 @pytest.mark.parametrize(("rtt", "shown"), [(0.42, "0.4"), (0, "0.0")])
