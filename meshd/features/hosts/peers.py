@@ -56,6 +56,8 @@ def update_tcp_failure_alarm(cluster: Cluster, retried: set[HostId]) -> None:
             del failures[host]
         elif member.state == State.SUSPECT or member.restarting(cluster.clock.now()):
             failures[host] = 0  # its daemon may be down, so these failures say nothing about TCP
+        elif (reach := cluster.node.routes.reach(host)).lost or reach.kind == "none":
+            failures[host] = 0  # gossip has no path either, which other alarms report
         elif host in cluster.node.routes.topology.indirect and host not in retried:
             failures[host] = 0  # after a join or a restart, the tunnel works a little later than gossip
     retried.clear()

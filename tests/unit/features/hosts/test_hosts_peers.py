@@ -208,3 +208,16 @@ def test_tcp_across_nat_is_reported_only_if_it_still_fails_in_a_later_round():
         here.peers.streams.failures[there.me] = TCP_FAILURES
         update_tcp_failure_alarm(here, retried)
         assert here.alarms.is_active(NO_TCP) == reported
+
+
+@pytest.mark.parametrize(
+    ("kind", "lost", "reported"),
+    [("relay", False, True), ("relay", True, False), ("nat", True, False), ("none", False, False)],
+)
+def test_tcp_is_not_blamed_while_gossip_has_no_path_either(monkeypatch, kind, lost, reported):
+    here, there = World(2).hosts
+    reach = here.node.routes.reach(there.me)._replace(kind=kind, lost=lost)
+    monkeypatch.setattr(here.node.routes, "reach", lambda _: reach)
+    here.peers.streams.failures[there.me] = TCP_FAILURES
+    update_tcp_failure_alarm(here, {there.me})
+    assert here.alarms.is_active(NO_TCP) == reported
