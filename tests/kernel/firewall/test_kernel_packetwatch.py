@@ -73,6 +73,18 @@ def test_a_probe_in_a_tunnel_is_seen_up_to_the_rule_that_drops_it(host, family):
     assert "_watch_" not in netns.run("nft", "list", "tables").stdout
 
 
+def test_a_rule_that_is_reloaded_during_the_trace_is_named(host):
+    netns, kernel = host
+    netns.run("nft", "-f", "-", input=DROP)
+    netns.call(kernel.packets.begin, "a", {"out": probe_matches.match_vxlan_probes(*ENDS[4], PORT)})
+    send(netns, probe(4, *ENDS[4]))
+    netns.run("nft", "-f", "-", input=f"flush table inet other\n{DROP}")
+    send(netns, probe(4, *ENDS[4]))
+    seen = netns.call(kernel.packets.end, "a")["out"]
+    assert seen.dropped == "'udp dport 4789 drop' in chain input of table inet other"
+    netns.run("nft", f"delete rule inet other input handle {seen.dropped_by.handle}")
+
+
 def test_a_policy_that_drops_is_named_and_two_watches_do_not_disturb_each_other(host):
     netns, kernel = host
     netns.run(

@@ -202,10 +202,16 @@ class PacketTracer:
                 changed_by = rule
                 change = found[1].lower()
                 break
+        drop = trail.drop
+        drop_text = self._rule_text(drop) if drop else ""
+        if not drop_text and drop and drop.handle and trail.last_drop_handle != drop.handle:
+            # A reload during the trace has given the chain's rules new handles.
+            drop = drop._replace(handle=trail.last_drop_handle)
+            drop_text = self._rule_text(drop)
         return FlowTrace(
             frozenset(trail.counts),
-            trail.drop.describe(self._rule_text(trail.drop)) if trail.drop else "",
-            trail.drop,
+            drop.describe(drop_text) if drop else "",
+            drop,
             changed,
             changed_by,
             change,
@@ -324,6 +330,7 @@ class _FlowEvents:
     devices: dict[str, set[int]] = field(default_factory=dict)
     marks: dict[str, int] = field(default_factory=dict)
     drop: Rule | None = None
+    last_drop_handle: int = 0  # of the rule that dropped the latest packet in the chain of ``drop``
     matched: dict[Rule, None] = field(default_factory=dict)  # other programs' rules that matched, in order
     to_mac: str = ""
     asked: set[bytes] = field(default_factory=set)
@@ -387,6 +394,8 @@ def _group_by_flow(events: Iterator[_NftraceEvent | None], table: str) -> tuple[
             # Prefer another program's rule, because meshd's own may only pass that rule's failure on.
             if trail.drop is None or (trail.drop.table.startswith(MARK) and not rule.table.startswith(MARK)):
                 trail.drop = rule
+            if rule[:3] == trail.drop[:3]:
+                trail.last_drop_handle = rule.handle
         elif rule.handle and not rule.table.startswith(MARK) and SUFFIX not in rule.table:
             trail.matched[rule] = None
     return found, complete
