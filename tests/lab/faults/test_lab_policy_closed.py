@@ -180,7 +180,12 @@ def test_running_endpoints_keep_their_rules_if_the_only_records_are_lost(lab3, n
             wait_for("the alarm", 60, lambda: "policy records" in str(host.status()))
             host.wait_in_sync()
             assert reaches(web.ns, db.v4)
-    wait_for("the host to trust its state again", 60, lambda: "newer records" not in str(host.status()))
+
+    def has_recovered():
+        alarms = [each["alarm"] for each in host.events() if each.get("alarm") in ("rolled-back", "relearnt")]
+        return alarms[-1:] == ["relearnt"]
+
+    wait_for("the host to trust its state again", 60, has_recovered)
 
 
 @pytest.mark.long
