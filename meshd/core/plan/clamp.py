@@ -22,6 +22,8 @@ real sizes. They report a packet that will be lost without an error, and the dae
 
 The host's own IPv4 packets keep their route, so that the kernel notes the MTU there and fragments the next
 one. The VXLAN device's error does not help a process that sends UDP to a published port of its own host.
+br_netfilter then silently drops a container's larger fragments if they take the same route, as calls to a
+service on an encrypted network do. So the chain ``received`` reports those fragments before br_netfilter.
 """
 
 from meshd.config import MTU_MIN_V6
@@ -43,6 +45,7 @@ _CHAINS = f"""\
 	chain m_received {{
 		type filter hook prerouting priority filter; policy accept;
 		ip frag-off & 0x3fff != 0 ip protocol udp ether daddr @m_limited {nft_set_bits(STAYS_BRIDGED)}
+		ip frag-off & 0x3fff == 0x2000 ip daddr . @nh,16,32 @m_lost_service4 jump m_oversized
 		iifname != "{names.VXLAN}*" accept
 		tcp flags syn / syn,rst goto m_from_peer
 		meta pkttype host meta l4proto {{ icmp, ipv6-icmp }} meta pkttype set other
@@ -107,6 +110,7 @@ def create_clamp_ruleset(log_group: int) -> Ruleset:
     # is an IP header's length and the 16 bits after it. Any raw field of 32 bits stands in for its type.
     lengths = SetSpec("bridge", ("ether_addr", "@nh,96,32"), interval=True)
     sets |= {f"lost_{kind}{version}": lengths for kind in ("plain", "encrypted") for version in HEADER_BYTES}
+    sets["lost_service4"] = SetSpec("bridge", ("ipv4_addr", "@nh,96,32"), interval=True)  # by service address
     return Ruleset(
         "clamp",
         sets,
@@ -121,6 +125,11 @@ def mss_elements(rules: Ruleset, mac: bytes, room: int) -> Elements:
         rules.key(f"mss{version}", mac): rules.value(f"mss{version}", room - headers)
         for version, headers in HEADER_BYTES.items()
     }
+
+
+def service_limit_elements(rules: Ruleset, ip: bytes, room: int) -> Elements:
+    """Return the set elements that report fragments of more than ``room`` bytes to a service's address."""
+    return {rules.key("lost_service4", ip, ((room + 1) << 16, 0xFFFF_FFFF)): b""}
 
 
 def size_limit_elements(rules: Ruleset, mac: bytes, device: str, limit: PathMtuLimit) -> Elements:

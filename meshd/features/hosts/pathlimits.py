@@ -36,6 +36,7 @@ class PathMtuEnforcer:
         self.limits: Limits = {}
         self._targets: dict[Target, tuple[HostId, NetworkId]] = {}
         self._clamped: dict[EndpointId, Target] = {}  # the endpoints that have nftables set elements
+        self._service_paths: dict[bytes, tuple[HostId, NetworkId]] = {}  # see ``_limit_service_calls``
 
     def replace(self, limits: Limits) -> None:
         """Set the limit of each network on each narrow path."""
@@ -46,6 +47,29 @@ class PathMtuEnforcer:
             for id_ in behind | self._clamped.keys():
                 self.update(id_)
         self._clamp_entry_macs()
+        self._limit_service_calls()
+
+    def _limit_service_calls(self) -> None:
+        """Fit the IPv4 fragments for an encrypted network's published services to its narrowest path.
+
+        Such a network's route is in the table ``local``, so RECEIVED_TABLE (see ``routes``) has no effect.
+        """
+        narrowest = {
+            network: (host, network)
+            for (host, network), limit in sorted(self.limits.items(), key=lambda each: -each[1].room)
+            if limit.encrypted and not limit.fragments and self._cluster.endpoints.at(network, host)
+        }
+        self._service_paths = {
+            ip: narrowest[service.network]
+            for service in self._served.services.values()
+            if service.published and service.network in narrowest
+            for ip in service.ips
+            if len(ip) == 4
+        }
+        elements: Elements = {}
+        for ip, path in self._service_paths.items():
+            elements |= clamp.service_limit_elements(self.ruleset, ip, self.limits[path].room)
+        self.ruleset.put("services", elements)
 
     def _clamp_entry_macs(self) -> None:
         """Limit the connections that other hosts forward to published services."""
@@ -124,7 +148,7 @@ class PathMtuEnforcer:
         with suppress(KernelError, OSError):
             devices = interfaces.names_by_ifindex()
             for each in oversized:
-                behind = self._targets.get((devices.get(each.out_ifindex, ""), each.link_header[:6]))
+                behind = self._narrow_path_of(each, devices)
                 if behind and (network := cluster.networks.get(behind[1])) and cluster.me in cluster.hosts:
                     limit = self.limits[behind]
                     over_ipv4 = len(cluster.hosts[cluster.me].vtep) == 4
@@ -133,6 +157,19 @@ class PathMtuEnforcer:
                     frames.send_vxlan_frame(
                         here, Address(here, cluster.settings.vxlan.port), network.vni, error
                     )
+
+    def _narrow_path_of(
+        self, logged: LoggedPacket, devices: Mapping[int, str]
+    ) -> tuple[HostId, NetworkId] | None:
+        """Return the key in ``limits`` of the path for which a packet is too large."""
+        if logged.out_ifindex:
+            return self._targets.get((devices.get(logged.out_ifindex, ""), logged.link_header[:6]))
+        if (path := self._service_paths.get(logged.packet[16:20])) is None:
+            return None
+        # The firewall has not checked this frame yet, so it may be forged or come from another network.
+        endpoints = self._cluster.endpoints
+        senders = ((names.veth(id_), endpoints[id_].mac) for id_ in endpoints.at(path[1], self._cluster.me))
+        return path if (devices.get(logged.in_ifindex, ""), logged.link_header[6:12]) in senders else None
 
 
 def icmp_too_big_frame(link_header: bytes, packet: bytes, mtu: int) -> bytes:

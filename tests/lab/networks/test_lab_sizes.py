@@ -271,7 +271,7 @@ def test_one_client_port_reaches_a_backend_over_a_narrow_and_a_wide_path(scene, 
 
 def test_a_container_adapts_after_its_host_has_learned_the_path_mtu_to_the_backend(scene):
     set_br_netfilter(scene.lab, True)
-    flows = scene.flows["plain"]
+    flows = scene.flows["plain"] + [flow for flow in scene.flows["encrypted"] if not flow.ipv6]
     with narrow(scene, NARROW, fragments=False):
         forget_path_mtus(scene)
         for name in ("entry host to published service", "container to service"):

@@ -6,13 +6,17 @@ import pytest
 import trio
 
 from meshd.core.node.pathmtu import MeasuredPath
+from meshd.core.plan import names
 from meshd.core.plan.service_devices import ServiceIndex, forwarding_source_mac
 from meshd.core.plan.topology import NatTopology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.pathcheck import PathMtuLimit
 from meshd.features.hosts.narrowpaths import PEERS_PER_ROUND, PathMtuAdjuster
 from meshd.features.hosts.pathlimits import PathMtuEnforcer
+from meshd.features.monitor import frames
 from meshd.features.networks.networks import create_network
+from meshd.system.kernel import interfaces
+from meshd.system.kernel.firewall.nflog import LoggedPacket
 from tests.support.world import World
 
 
@@ -85,6 +89,34 @@ async def test_a_published_service_clamps_the_clients_of_hosts_on_wide_paths_too
         mss = rules.wanted().get(rules.key("mss4", forwarding_source_mac(wide.me)))
         assert mss == (rules.value("mss4", 1310) if published else None)
         assert rules.key("limited", forwarding_source_mac(wide.me)) not in rules.wanted()
+
+
+@pytest.mark.parametrize(
+    ("port", "mac", "errors"), [(1, b"caller", 1), (2, b"caller", 0), (1, b"forged", 0)], ids=str
+)
+async def test_only_the_networks_own_containers_get_errors_for_fragments_to_a_service(
+    monkeypatch, port, mac, errors
+):
+    host, narrow = World(2).hosts
+    blue, served, sent = await create_network(host, NetworkRequest("blue")), ServiceIndex(), []
+    service_ip = bytes([10, 1, 0, 9])
+    served.services[b"web"] = SimpleNamespace(network=blue.id, published=("80",), ips=(service_ip,))
+
+    class OnePerHost(dict):
+        def at(self, _network, owner):
+            return [owner]
+
+    host.endpoints = OnePerHost(
+        (owner, SimpleNamespace(host=owner, network=blue.id, mac=own))
+        for owner, own in ((host.me, b"caller"), (narrow.me, b"server"))
+    )
+    monkeypatch.setattr(interfaces, "names_by_ifindex", lambda: {1: names.veth(host.me), 2: "mh00000000"})
+    monkeypatch.setattr(frames, "send_vxlan_frame", lambda *arguments: sent.append(arguments[-1]))
+    limits = PathMtuEnforcer(host, served)
+    limits.replace({(narrow.me, blue.id): PathMtuLimit(1306, encrypted=True, fragments=False)})
+    packet = b"\x45" + bytes(15) + service_ip + bytes(8)
+    limits.refuse([LoggedPacket("oversized", port, 0, packet, bytes(6) + mac + b"\x08\0")])
+    assert [(frame[:6], int.from_bytes(frame[40:42])) for frame in sent] == [(mac, 1306)] * errors
 
 
 async def test_tcp_is_clamped_behind_a_relay_and_a_host_behind_nat_is_limited_at_its_public_address():
