@@ -5,7 +5,7 @@ import os
 import shutil
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -73,8 +73,11 @@ def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, objec
     normally |= any(item.get_closest_marker("alone") for item in session.items)  # they measure memory
     needed = any(item.get_closest_marker("lab") for item in session.items)
     needed &= not session.config.option.collectonly and not privileges.missing()
-    with forked.programs() if needed and not normally else nullcontext():
-        return (yield)
+    if needed and not normally:
+        servers = ExitStack()
+        servers.enter_context(forked.programs())
+        session.config.add_cleanup(servers.close)  # after an interrupt, labs are taken down after this hook
+    return (yield)
 
 
 def _lab_fixture(hosts: int):
