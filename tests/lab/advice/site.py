@@ -12,14 +12,15 @@ from tests.lab.advice.breakages import FLUSH_CONNTRACK
 
 NAT_RULE = re.compile(r"^(host\d): .*(-t|type) nat ", re.MULTILINE)
 FORGET_TUNNEL_FLOWS = """
-import errno
+import errno, socket
 from pyroute2 import Conntrack, NetlinkError
-table = Conntrack()
-for flow in [each.tuple_orig for each in table.dump_entries() if each.tuple_orig.dport == 4789]:
-    try:
-        table.entry("del", tuple_orig=flow)
-    except NetlinkError as error:
-        assert error.code == errno.ENOENT  # it has just expired
+for family in (socket.AF_INET, socket.AF_INET6):  # an encrypted network's tunnel packets are IPv6
+    table = Conntrack(nfgen_family=family)
+    for flow in [each.tuple_orig for each in table.dump_entries() if each.tuple_orig.dport == 4789]:
+        try:
+            table.entry("del", tuple_orig=flow)
+        except NetlinkError as error:
+            assert error.code == errno.ENOENT  # it has just expired
 """
 
 SERVER = """
