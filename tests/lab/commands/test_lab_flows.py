@@ -239,6 +239,7 @@ def test_warnings_name_a_macvlan_network_and_a_host_with_the_previous_release(
 
 
 @pytest.mark.long
+@pytest.mark.alone  # with a small share of a core, the host cannot read so many within a query's time limit
 def test_more_connections_than_a_host_reads_are_reported_as_cut(lab2, overlay, attach, stack):
     one, two = lab2.hosts
     web, where = attach(two, overlay, "--name", "web"), "bridge meshd_policy m_open_in4"
@@ -250,7 +251,7 @@ def test_more_connections_than_a_host_reads_are_reported_as_cut(lab2, overlay, a
         two.argv("nft", "-f", "-"), input=f"add element {where} {{ {script} }}", text=True, check=True
     )
     found = one.get("flows")
-    assert (found["cut"], len(found["flows"])) == (True, OUTSIDERS_MAX + 1)
+    assert (found["cut"], len(found["flows"])) == (True, OUTSIDERS_MAX + 1), found["warnings"]
     assert "host2 has more than 100,000" in found["warnings"][0]
     assert sum(each["open"] for each in found["flows"]) >= ENTRIES_MAX
 
