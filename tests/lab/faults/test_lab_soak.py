@@ -151,8 +151,8 @@ def test_after_random_faults_all_is_as_it_should_be(lab: Lab) -> None:
     all_is_well(lab)
     for network in NETWORKS:
         ends = [tenant.kept[network][0] for tenant in tenants if tenant.kept[network]]
-        for host in lab.hosts:
-            host.wait_rows(*(one.mac for one in ends))
+        for each in ends:  # a host without an endpoint does not program the network
+            each.host.wait_rows(*(one.mac for one in ends))
         no_ping_is_lost([(a, b) for a in ends for b in ends if a is not b])
     kept = {one.endpoint["id"] for tenant in tenants for each in tenant.kept.values() for one in each}
     wait_for(
