@@ -56,7 +56,9 @@ class Scene(NamedTuple):
         shown = self.host.run(
             "sh", "-c", "ip rule; ip -6 rule | sed 's/$/ v6/'; ip route show table all"
         ).stdout
-        return sorted(each for each in shown.splitlines() if re.search(r"^5\d:|proto 109|/\d+ dev mo", each))
+        return sorted(
+            each for each in shown.splitlines() if re.search(r"^[45]\d:|proto 109|/\d+ dev mo", each)
+        )
 
     def repairs(self):
         return sum(each["kind"] == "kernel-repaired" for each in self.host.events())
@@ -130,7 +132,7 @@ def test_a_start_after_a_crash_deletes_only_what_is_not_in_use(scene):
         scene.host.start()
         wait_for("the leftovers to go", NOTICED_S, lambda: scene.entries() == before)
         scene.works()
-    assert ["mo0badcafe" in line for line in lines if "Deleted" in line] == [True, True]
+    assert ["mo0badcafe" in line for line in lines if "Deleted" in line] == [True, True], "\n".join(lines)
 
 
 def test_a_host_that_leaves_keeps_no_rule_or_route(scene):
