@@ -4,6 +4,7 @@ The tests run over wireguard-go, and over the kernel's WireGuard where there is 
 
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
 from meshd.core.plan import names
 from tests.lab import wireguard
+from tests.lab.advice.site import FORGET_TUNNEL_FLOWS
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package
 from tests.support.safety import promise
@@ -97,6 +99,8 @@ class Pair:
             yield
         finally:
             self.sh(UNDO)
+            # A translation outlives its rule for as long as packets use that source port.
+            self.host.run(sys.executable, "-c", FORGET_TUNNEL_FLOWS).check_returncode()
             self.host.start()
             self.revive_wireguard_go()
             self.settle()
