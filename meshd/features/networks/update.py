@@ -139,7 +139,8 @@ async def add(
     _plan_subnets(cluster, item, prefixes, gateways)
     opener = reachable_subnet_adder(cluster, item)
     if opener == cluster.me:
-        await _add_subnets_as_creator(cluster, item, prefixes, gateways, alone=alone)
+        async with cluster.locks.network_create_lock:
+            await _add_subnets_as_creator(cluster, item, prefixes, gateways, alone=alone)
     else:
         await grant_requests.subnet(opener, item.id, [*map(str, prefixes)], gateways)
 
@@ -194,44 +195,41 @@ async def _add_subnets_as_creator(
 
     If the creator was forgotten, its successor writes that grant in the creator's name, and takes over the
     new addresses at once. ``asked`` means that another host requested the subnets. The grant is then signed
-    on that host's behalf.
+    on that host's behalf. The caller holds ``network_create_lock``.
     """
-    async with cluster.locks.network_create_lock:
-        last = cluster.grants.latest_subnet_grant(item.id)
-        if (
-            last is not None
-            and last[1].owner in cluster.forgotten
-            and await peer_waits.members_blocking_takeover(cluster)
-        ):
-            what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
-            raise peer_waits.pending_takeover_error(cluster, f"no subnet can be added: {what}", last[0])
-        if not alone:
-            await peer_waits.check_state_current(cluster)
-            networks.check_allocation_enabled(cluster.alarms, "no subnet can be added")
-        item = networks.with_granted_subnets(cluster, _current_network_record(cluster, item))
-        opens = _plan_subnets(cluster, item, prefixes, gateways)
-        last = cluster.grants.latest_subnet_grant(item.id)
-        if last is None or _host_that_adds_subnets(cluster, last) != cluster.me:
-            raise Conflict("only the host that created a network, or its successor, can add subnets to it")
-        creator = last[1].owner
-        me = cluster.me
-        size = added_index_count(opens)
-        start = opens[0].start
-        root = Grant(item.id, start, size, creator, creator, last[0], opens=opens)
-        wider = AddressLayout.build(item.id, with_added_subnets(networks.settings_from_record(item), [root]))
-        space = wider.index_space_containing(start)
-        if space is None:
-            raise ValueError("the subnet has no address space")
-        made = grant_to_record(root)
-        taken_over = (
-            [grant_to_record(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
-        )
-        shares = distribute_initial_blocks(
-            [made, *taken_over][-1], space, networks.eligible_block_owners(cluster)
-        )
-        await cluster.writer.commit(
-            [cluster.node.authority.countersign(made) if asked else made, *taken_over, *shares]
-        )
+    last = cluster.grants.latest_subnet_grant(item.id)
+    if (
+        last is not None
+        and last[1].owner in cluster.forgotten
+        and await peer_waits.members_blocking_takeover(cluster)
+    ):
+        what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
+        raise peer_waits.pending_takeover_error(cluster, f"no subnet can be added: {what}", last[0])
+    if not alone:
+        await peer_waits.check_state_current(cluster)
+        networks.check_allocation_enabled(cluster.alarms, "no subnet can be added")
+    item = networks.with_granted_subnets(cluster, _current_network_record(cluster, item))
+    opens = _plan_subnets(cluster, item, prefixes, gateways)
+    last = cluster.grants.latest_subnet_grant(item.id)
+    if last is None or _host_that_adds_subnets(cluster, last) != cluster.me:
+        raise Conflict("only the host that created a network, or its successor, can add subnets to it")
+    creator = last[1].owner
+    me = cluster.me
+    size = added_index_count(opens)
+    start = opens[0].start
+    root = Grant(item.id, start, size, creator, creator, last[0], opens=opens)
+    wider = AddressLayout.build(item.id, with_added_subnets(networks.settings_from_record(item), [root]))
+    space = wider.index_space_containing(start)
+    if space is None:
+        raise ValueError("the subnet has no address space")
+    made = grant_to_record(root)
+    taken_over = [grant_to_record(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
+    shares = distribute_initial_blocks(
+        [made, *taken_over][-1], space, networks.eligible_block_owners(cluster)
+    )
+    await cluster.writer.commit(
+        [cluster.node.authority.countersign(made) if asked else made, *taken_over, *shares]
+    )
     return made
 
 
@@ -245,8 +243,9 @@ async def add_subnets_for_peer(cluster: Cluster, ask: SubnetAsk) -> Item:
     if item is None or item.dead:
         raise Unavailable("the network is not known here, or was removed")
     prefixes = parse_subnets(ask.subnets, "add-subnet")
-    for grant in cluster.grants.opened(ask.network):
-        same = [subnet.cidr for subnet in grant.opens] == [str(prefix) for prefix in prefixes]
-        if same and {*ask.gateways} <= {subnet.gateway for subnet in grant.opens}:
-            return grant_to_record(grant)
-    return await _add_subnets_as_creator(cluster, item, prefixes, ask.gateways, asked=True)
+    async with cluster.locks.network_create_lock:  # the first request may still be in progress
+        for grant in cluster.grants.opened(ask.network):
+            same = [subnet.cidr for subnet in grant.opens] == [str(prefix) for prefix in prefixes]
+            if same and {*ask.gateways} <= {subnet.gateway for subnet in grant.opens}:
+                return grant_to_record(grant)
+        return await _add_subnets_as_creator(cluster, item, prefixes, ask.gateways, asked=True)

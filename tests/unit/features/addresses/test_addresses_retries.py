@@ -88,6 +88,22 @@ async def test_an_operation_waits_for_the_restart_of_the_only_owner(link, operat
 
 
 @each_operation
+async def test_an_operation_succeeds_if_its_retry_overtakes_the_slow_first_request(
+    link, operation, autojump_clock
+):
+    writer = link.hosts[0].writer
+    commit = writer.commit
+
+    async def commit_late(records):
+        await trio.sleep_until(2.5 * BLOCK_ASK_TIMEOUT_S)
+        await commit(records)
+
+    writer.commit = commit_late
+    await operation(link.hosts[1])
+    assert trio.current_time() >= 2.5 * BLOCK_ASK_TIMEOUT_S
+
+
+@each_operation
 async def test_an_operation_names_an_owner_that_stays_silent(link, operation, autojump_clock):
     link.owner_back_at = math.inf
     with pytest.raises(Unavailable, match="host1"):
