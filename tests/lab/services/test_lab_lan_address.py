@@ -366,20 +366,23 @@ def test_the_manuals_script_calls_the_provider_only_on_the_holder(lab3, holder, 
 
 
 @pytest.mark.long
-def test_a_port_on_the_address_stays_open_beside_other_users_of_that_port(lab3, site, attach, overlay):
+@pytest.mark.parametrize(("ip", "where"), [(V4, V4), (V6, f"[{V6}]")], ids=["IPv4", "IPv6"])
+def test_a_port_on_the_address_stays_open_beside_other_users_of_that_port(
+    lab3, site, attach, overlay, ip, where
+):
     backend = site.backend(lab3.hosts[0], overlay)
     with ExitStack() as stack:
         for host in lab3.hosts:
             stack.enter_context(closing(Server(host.ns, "sshd", 2222)))
-        published = [f"{where}:{port}:80" for where in (V4, f"[{V6}]") for port in (2222, PORT)]
-        site.create(overlay, published=published, lan_addresses=ADDRESSES)
-        holder = wait_for_holder(lab3.hosts)
+        published = [f"{where}:{port}:80" for port in (2222, PORT)]
+        site.create(overlay, published=published, lan_addresses=[ip])
+        holder = wait_for_holder(lab3.hosts, ips=[ip])
         proxy = site.backend(holder, overlay, "--publish", f"{PORT}:8000", label="app=proxy")
         holder.stop()
         holder.start()
-        time.sleep(10)  # the daemon checks the ports again, and would hand the addresses over
-        assert wait_for_holder(lab3.hosts) is holder
-        assert {ask(lab3.lan, ip, port)[0] for ip in ADDRESSES for port in (2222, PORT)} == {backend.name}
+        time.sleep(10)  # the daemon checks the ports again, and would hand the address over
+        assert wait_for_holder(lab3.hosts, ips=[ip]) is holder
+        assert {ask(lab3.lan, ip, port)[0] for port in (2222, PORT)} == {backend.name}
         assert [ask(lab3.lan, holder.address, port)[0] for port in (2222, PORT)] == ["sshd", proxy.name]
         assert [each for each in holder.status()["health"] if "port" in each] == []
 
