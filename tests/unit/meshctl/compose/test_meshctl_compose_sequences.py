@@ -221,6 +221,31 @@ def nothing(*_):
     return ()
 
 
+@pytest.mark.parametrize("kind", NAMES)
+async def test_only_the_check_of_unreachable_hosts_protects_their_unrecorded_data(
+    kind, tmp_path, monkeypatch
+):
+    """Random sequences rarely get here, because their first `up` records the data."""
+
+    def sequence():
+        fleet = Fleet(kind, tmp_path, monkeypatch)
+        old, new, *_ = fleet.machines
+        old.plain("up")
+        old.table.write_text("a row")
+        run_sync(fleet.world.cut_off.add, old.cluster.me)
+        new.placed = (new.name,)
+        with pytest.raises(Failed, match="may have the data"):
+            new.up()
+        assert in_daemon(new.resolve, "db") == set()
+
+        monkeypatch.setattr(unrecorded, "_check_unreachable_hosts", nothing)
+        new.up()
+        assert in_daemon(new.resolve, "db") == {new.address}
+        assert new.table.read_text() == ""
+
+    await trio.to_thread.run_sync(sequence)
+
+
 SAFEGUARDS = {
     "recording a first start": (locations, "record_started", nothing),
     "reading the record": (DataMount, "recorded", lambda *_: {}),
@@ -230,7 +255,6 @@ SAFEGUARDS = {
     "deleted data": (datachecks, "_check_recorded_data_exists", nothing),
     "emptied data": (datachecks, "empty_since_ms", lambda _: 0),
     "folders of other hosts": (unrecorded, "_find_folders", nothing),
-    "unreachable hosts": (unrecorded, "_check_unreachable_hosts", nothing),
     "a move outranks the past": (
         datalocations,
         "_decision_version",
