@@ -83,17 +83,26 @@ def base(*more: str, release: str = "bookworm") -> Path:
     packages = ",".join([*PACKAGES, *more])
 
     def build(folder: Path) -> None:
-        with tempfile.TemporaryDirectory() as scratch:
-            call(
-                "unshare", "--mount", "--propagation", "private",  # an interrupted build leaves no mounts behind
-                "mmdebstrap", "--variant=apt", f"--include={packages}", "--dpkgopt=force-unsafe-io", release, folder,
-                *_sources(release, Path(scratch)),
-            )  # fmt: skip
+        _mmdebstrap(release, folder, "--variant=apt", f"--include={packages}", "--dpkgopt=force-unsafe-io")
         # the wires are laid from outside, so networkd has nothing to manage and would wait for ever
         (folder / "etc/systemd/system/systemd-networkd-wait-online.service").symlink_to("/dev/null")
-        folder.chmod(0o755)
 
-    return cached(f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:8]}", build)
+    def extend(folder: Path) -> None:
+        call("cp", "--archive", "--no-target-directory", base(release=release), folder)
+        for recreated in ("dev", "etc/apt/sources.list.d"):
+            shutil.rmtree(folder / recreated)
+        apt = 'APT_CONFIG="$MMDEBSTRAP_APT_CONFIG" apt-get -o DPkg::Chroot-Directory="$1"'
+        install = f"{apt} --yes install {' '.join(more)}"
+        _mmdebstrap(release, folder, "--variant=custom", "--skip=check/empty", f"--customize-hook={install}")
+
+    return cached(f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:8]}", extend if more else build)
+
+
+def _mmdebstrap(release: str, folder: Path, *options: str) -> None:
+    own_mounts = ("unshare", "--mount", "--propagation", "private")  # an interrupted build leaves none behind
+    with tempfile.TemporaryDirectory() as scratch:
+        call(*own_mounts, "mmdebstrap", *options, release, folder, *_sources(release, Path(scratch)))
+    folder.chmod(0o755)
 
 
 def _sources(release: str, folder: Path) -> list[Path]:
