@@ -22,7 +22,7 @@ from pathlib import Path
 from meshctl.lab import wires
 from meshctl.lab.homes import Home, home_of
 from meshctl.lab.homes import make as make_home
-from tests.platforms.common import cached, call
+from tests.platforms.common import CACHE, cached, call
 from tests.support import dockers
 from tests.support.crashes import daemons
 
@@ -58,6 +58,20 @@ RemainAfterExit=yes
 ExecStart=sh -ec 'cat {BOOT_ID} >/run/boot_id; umount {BOOT_ID}; mount --bind /run/boot_id {BOOT_ID}'
 """
 """Replaces nspawn's boot id file with a copy. The original is deleted, so it can be neither bound nor mounted over."""
+BYTECODE = "/run/bytecode"  # a folder that all hosts share
+CACHING_PY3COMPILE = f"""#!/bin/sh -e
+[ "$*" = /usr/lib/meshd ] || exec /usr/bin/py3compile "$@"
+key=$({{ python3 -VV; stat -c %Y "$1/meshd/__init__.py"; cat /var/lib/dpkg/info/meshd.md5sums; }} | md5sum)
+archive={BYTECODE}/${{key%% *}}.tar
+[ ! -e "$archive" ] || tar -C "$1" -xf "$archive"
+/usr/bin/py3compile "$1"
+[ ! -e "$archive" ] || exit 0
+new=$(mktemp -p {BYTECODE})
+(cd "$1" && find . -name __pycache__ | tar -cf "$new" -T -)
+mv "$new" "$archive"
+find {BYTECODE} -ignore_readdir_race -type f -mtime +0 -delete
+"""
+"""Compiling is most of an installation's work, so hosts reuse the result. Debian's py3compile still checks it."""
 BOOT_S = 180.0  # a boot ends only when Docker has started its containers
 POLL_S, POLL_MAX_S = 0.1, 1.0  # most polls start a command, which competes with the work that they wait for
 POWER_OFF = signal.SIGRTMIN + 4  # systemd(1)
@@ -137,6 +151,8 @@ class BootedHost:
         (self.root / "etc" / "machine-id").write_text(f"{secrets.token_hex(16)}\n")
         for unit in UDEV_UNITS:
             self.write(f"/etc/systemd/system/{unit}.d/container.conf", "[Unit]\nConditionPathIsReadWrite=\n")
+        self.write("/usr/sbin/py3compile", CACHING_PY3COMPILE, 0o755)
+        (CACHE / "bytecode").mkdir(exist_ok=True)
         self._units = scratch / self.name / "units"
         (self._units / "meshd.service.d").mkdir(parents=True)
         (self._units / "meshd.service.d/boot-id.conf").write_text(OWN_BOOT_ID)
@@ -161,7 +177,7 @@ class BootedHost:
             "--capability=all", "--private-users=no", "--resolv-conf=off", "--link-journal=no", "--console=pipe",
             "--system-call-filter=@keyring bpf fanotify_init fanotify_mark",
             "--drop-capability=CAP_SYS_TIME",  # see argv
-            f"--bind-ro={self._units}:{EXTRA_UNITS}",
+            f"--bind-ro={self._units}:{EXTRA_UNITS}", f"--bind={CACHE / 'bytecode'}:{BYTECODE}",
             *(f"--bind-ro={folder}" for folder in self._shared),
         ]  # fmt: skip
         with self.console.open("ab") as console:
