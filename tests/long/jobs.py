@@ -116,6 +116,12 @@ def _kill_children() -> None:
             os.wait()
 
 
+def _closing_line(log: str) -> str:
+    """Return pytest's counts, which warnings may follow, or else the last line."""
+    counts = re.findall(r"^[= ]*(\d+ \w+.* in [\d.]+s.*)", log, re.MULTILINE)
+    return (counts or log.strip().split("\n"))[-1].strip("= ")
+
+
 def _record(job: Job, commit: str, began: float, *, passed: bool) -> None:
     previous = job.last_result()
     times = os.times()
@@ -125,7 +131,7 @@ def _record(job: Job, commit: str, began: float, *, passed: bool) -> None:
         began=began,
         seconds=time.time() - began,
         cpu_seconds=times.children_user + times.children_system,
-        last_line=job.file(".log").read_text(errors="replace").strip().rpartition("\n")[2].strip("= "),
+        last_line=_closing_line(job.file(".log").read_text(errors="replace")),
         flaky=passed and previous is not None and previous.commit == commit and not previous.passed,
     )
     job.file(".json").write_text(json.dumps(result._asdict()))

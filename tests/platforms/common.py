@@ -4,6 +4,7 @@ import fcntl
 import os
 import platform
 import shutil
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 BUILD_ATTEMPTS = 2
 """A build downloads packages, and a mirror may fail once."""
+BUILD_S = 3600
 
 
 class BuildError(Exception):
@@ -34,6 +36,17 @@ def call(*command: str | Path, **options) -> str:
 
 
 @contextmanager
+def outside_time_limit() -> Iterator[None]:
+    """Give a shared build its own time limit, so that it does not use up that of the first test to need it."""
+    remaining, _ = signal.getitimer(signal.ITIMER_REAL)  # pytest-timeout's timer, or 0
+    signal.setitimer(signal.ITIMER_REAL, remaining and max(remaining, BUILD_S))
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, remaining)
+
+
+@contextmanager
 def locked(name: str) -> Iterator[None]:
     """Keep other test runs from changing the cache entry ``name``."""
     CACHE.mkdir(parents=True, exist_ok=True)
@@ -45,7 +58,7 @@ def locked(name: str) -> Iterator[None]:
 def cached(name: str, build: Callable[[Path], None]) -> Path:
     """Return the cache folder ``name``. If it is missing, ``build`` first fills an empty folder."""
     folder, unfinished = CACHE / name, CACHE / f"{name}.unfinished"
-    with locked(name):
+    with outside_time_limit(), locked(name):
         for attempt in range(1, BUILD_ATTEMPTS + 1):
             if folder.exists():
                 break

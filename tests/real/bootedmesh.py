@@ -172,8 +172,8 @@ class Container:
         return self.log.read_text()
 
     def end(self) -> None:
-        """Interrupt it, and wait until its endpoint is gone."""
-        self.host.sh(f"kill -INT $(cat {self.pid_file})")  # nsenter passes no signal on
+        """Interrupt it unless it has ended, and wait until its endpoint is gone."""
+        self.host.sh(f"kill -INT $(cat {self.pid_file})", check=False)  # nsenter passes no signal on
         self.process.wait(UNIT_S)
 
 

@@ -12,6 +12,7 @@ from realtools import Image
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import tail
+from tests.platforms.common import outside_time_limit
 
 VERDICTS = {"skipped": "skipped", "passed": "ok", "failed": "FAILED", "error": "FAILED"}
 """How pytest calls an outcome -> what the table says; of several the last one here counts."""
@@ -116,7 +117,7 @@ class Packages(dict[str, Path]):
         self._folder = folder
 
     def __missing__(self, version: str) -> Path:
-        with (self._folder / f"meshd_{version}.lock").open("w") as lock:
+        with outside_time_limit(), (self._folder / f"meshd_{version}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # another worker may be building it
             return next(self._folder.glob(f"meshd_{version}_*.deb"), None) or build(version, self._folder)
 

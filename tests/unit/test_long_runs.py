@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.long.schedule import EXIT_FAILED, EXIT_INCOMPLETE, EXIT_INTERRUPTED
+from tests.platforms import common
 from tests.platforms.common import CHECKOUT, call
 
 pytestmark = [pytest.mark.slow, pytest.mark.namespaces]
@@ -22,7 +23,7 @@ commands = {name: ("sh", "-c", f"echo {name} >>../ran; {script}") for name, scri
 sys.exit(schedule.run([jobs.Job("part", name, command, 1) for name, command in commands.items()], 1, budget_s))
 """
 PASSES = "echo 2 passed, 1 skipped"
-FAILS = "echo a clue; echo 1 failed; exit 1"
+FAILS = "echo a clue; echo 1 failed in 0.1s; echo a late warning; exit 1"
 
 
 @pytest.fixture(autouse=True)
@@ -117,3 +118,14 @@ def test_interrupt_lets_the_job_clean_up_and_removes_what_it_leaves():
     assert Path("../cleaned").exists()
     assert not Path(f"/proc/{daemon}").exists()
     assert not Path("/run/netns", namespace).exists()
+
+
+@pytest.mark.timeout(300)
+def test_shared_build_has_its_own_time_limit(tmp_path, monkeypatch):
+    def limit_s():
+        return signal.getitimer(signal.ITIMER_REAL)[0]
+
+    monkeypatch.setattr(common, "CACHE", tmp_path)
+    during = []
+    common.cached("entry", lambda _: during.append(limit_s()))
+    assert 0 < limit_s() <= 300 < during[0]
