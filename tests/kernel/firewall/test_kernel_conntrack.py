@@ -21,6 +21,7 @@ from meshd.system.kernel.firewall.conntrack import Conntrack
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import no_sockets
 from tests.lab.labtools import long_except
+from tests.support.sockets import both_ends, listen
 
 WAIT_S = 60.0
 UDP = 17
@@ -72,7 +73,8 @@ class Site:
     def publish(self, to):
         """Lead port 8080 of the router to a server, or nowhere."""
         family, to = ("ipv6", f"[{to}]") if ":" in to else ("ipv4", to)
-        rule = f"add rule inet t c meta nfproto {family} udp dport 8080 dnat to {to}:80\n" if to else ""
+        match = f"meta nfproto {family} meta l4proto {{ tcp, udp }} th dport 8080"
+        rule = f"add rule inet t c {match} dnat to {to}:80\n" if to else ""
         self.router.run("nft", "-f", "-", input=f"flush chain inet t c\n{rule}")
 
     def forget(self, changed, *local):
@@ -203,3 +205,52 @@ def test_nothing_in_doubt_asks_nothing(monkeypatch):
         )
         == FlowInvalidatingChanges()
     )
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize("family", [4, 6])
+def test_a_connection_that_replaces_a_stale_one_during_the_cleanup_is_kept(site, family, monkeypatch):
+    """The kernel usually gives the new entry the id of the one that it replaces."""
+    front, (old, new) = WHERE[family]
+    ports = range(PORT, PORT + 8)
+    with contextlib.ExitStack() as stack:
+        listeners = [stack.enter_context(listen(each.name, 80)) for each in site.servers]
+
+        def connect_all(listener):
+            way = site.asker.name, front, 8080
+            return [both_ends(stack, listener, *way, source=("", port)) for port in ports]
+
+        site.publish(old)
+        for client, server in connect_all(listeners[0]):
+            server.close()
+            assert client.recv(1) == b""
+            client.close()
+        site.publish(new)
+        reopened = []
+        delete = site.conntrack._delete_entries_by_key
+
+        def delete_late(keys):
+            reopened.extend(connect_all(listeners[1]))
+            return delete(keys)
+
+        monkeypatch.setattr(site.conntrack, "_delete_entries_by_key", delete_late)
+        assert site.forget(FlowInvalidatingChanges(released_ips=frozenset([ip(old)]))) == len(ports)
+        for client, server in reopened:
+            server.send(b"?")
+            assert client.recv(1) == b"?"
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize("zone", ["zone", "original zone"])
+def test_pings_and_datagrams_in_a_zone_are_forgotten(site, zone):
+    chain = f"chain z {{ type filter hook prerouting priority raw; ct {zone} set 7; }}"
+    site.router.run("nft", f"table inet t {{ {chain}; }}")
+    servers = {family: server for family, (_, (server, _)) in WHERE.items()}
+    for family, server in servers.items():
+        site.asker.run("ping", "-c1", server)
+        with bound(site.asker, family, PORT) as asker, bound(site.servers[0], family, 80) as listener:
+            asker.sendto(b"?", (server, 80))
+            listener.recv(1)
+    released = FlowInvalidatingChanges(released_ips=frozenset(map(ip, servers.values())))
+    assert site.forget(released) >= 4
+    assert site.forget(released) == 0

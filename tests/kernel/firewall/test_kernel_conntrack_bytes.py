@@ -157,7 +157,7 @@ def test_a_connection_is_deleted_by_family_tuple_id_and_zone(link):
     Conntrack().forget(
         FlowInvalidatingChanges(released_ips=frozenset({WEB6})), raising(AssertionError("no address matters"))
     )
-    assert link.changes == [message(DELETE, 10, pack_nested(1, way(WEB6, CLIENT6)) + named)]
+    assert link.changes == [message(DELETE, 10, pack_nested(2, way(CLIENT6, WEB6)) + named)]
 
 
 def test_a_connection_that_ended_meanwhile_is_no_error_and_any_other_refusal_is(link):

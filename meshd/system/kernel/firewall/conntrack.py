@@ -5,7 +5,10 @@ there are many connections, we ask the kernel to filter the dump (Linux 5.8; old
 We never filter by IPv6 address, because a kernel bug inverts that match (ctnetlink_filter_match_tuple()
 compares with !ipv6_addr_cmp()).
 
-Entries are deleted by original tuple and id, so a newer connection with the same tuple is not affected.
+Entries are deleted by reply tuple and id, which spares a connection from the same port that NAT has sent
+elsewhere since the dump. The id alone would not: it is a hash of the original tuple and a memory address that
+the next entry reuses.
+
 Layouts: linux/netfilter/nfnetlink_conntrack.h.
 """
 
@@ -344,7 +347,7 @@ def _parse_entry(family: int, attrs: Mapping[int, bytes]) -> _DumpedConntrackEnt
     other = _parse_tuple(frames.nested_attributes(attrs, CTA_TUPLE_REPLY))
     if one is None or other is None:
         return None
-    name = pack_nested(CTA_TUPLE_ORIG, attrs[CTA_TUPLE_ORIG])
+    name = pack_nested(CTA_TUPLE_REPLY, attrs[CTA_TUPLE_REPLY])
     name += b"".join(pack_attribute(kind, attrs[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in attrs)
     protocol, src, dst, sport, dport = one
     _, from_, back, from_port, _ = other
