@@ -90,7 +90,12 @@ def apt_source(release: str, suffix: str = "") -> str:
 
 def snapshot(folder: Path) -> None:
     """Copy the checkout without Git, .venv and caches, so that editing it does not disturb a run."""
-    ignore = shutil.ignore_patterns(".git", ".venv", ".*cache", ".hypothesis", "dist")
+
+    def ignore(parent: str, names: list[str]) -> set[str]:
+        output = ("build", "dist") if Path(parent) == CHECKOUT else ()
+        caches = (".*cache", ".hypothesis", "*.pyc.*")  # another run may be writing these
+        return shutil.ignore_patterns(".git", ".venv", *caches, *output)(parent, names)
+
     shutil.copytree(CHECKOUT, folder, symlinks=True, ignore=ignore)
     call("chmod", "-R", "a+rX", folder)  # the lab's daemons run as another user
 
