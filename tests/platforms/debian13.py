@@ -4,6 +4,7 @@ The folder starts as a minimal system. The project's own ``.ci/setup`` installs 
 forgets is missing here too."""
 
 import hashlib
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -13,6 +14,7 @@ from pathlib import Path
 
 from tests.platforms import rootfolder
 from tests.platforms.common import CHECKOUT, apt_source, cached, call, environment, locked, snapshot
+from tests.support import debian
 
 NAME = "debian13"
 PYTHON_VERSION = "3.13"
@@ -22,6 +24,10 @@ SETUP = (
 )
 """The second attempt recovers from a failed download, or from an earlier run that was interrupted."""
 
+OLDER_WIREGUARD = "build/wireguard-go"
+WITH_OLDER_WIREGUARD = ("sh", "-c", f'PATH=$PWD/{OLDER_WIREGUARD}:$PATH exec "$@"', "sh")
+"""A command prefix that selects Debian 12's wireguard-go, which relays need (docs/guides/routing.md)."""
+
 
 def run(command: Sequence[str], scratch: Path) -> int:
     """Run ``command`` in a snapshot of the checkout on Debian 13, print its output and return its status."""
@@ -29,6 +35,9 @@ def run(command: Sequence[str], scratch: Path) -> int:
     requirements = _requirements()
     wheels = cached(f"wheels-{PYTHON_VERSION}-{_digest(requirements)}", partial(_download, requirements))
     snapshot(scratch / "checkout")
+    if "pytest" in command:
+        programs = debian.unpack("bookworm", "wireguard-go") / "usr/bin"
+        shutil.copytree(programs, scratch / "checkout" / OLDER_WIREGUARD)
     enter = rootfolder.enter(root, scratch, wheels)
     variables = environment(NAME, rootfolder.INSIDE / ".venv")
     variables |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": "/srv/wheels"}

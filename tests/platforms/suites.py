@@ -142,10 +142,12 @@ def quick() -> list[Job]:
 
 def full() -> list[Job]:
     """Return the long jobs. The demo on Debian 13 and Linux 6.1 is in tests/real."""
+    labs = _split(_labs_with_guest_marker(), {"relays": LAB_JOBS["relays"], "others": ("*",)})
     return [
         *_on_oldest_kernel(),
         *_on_newer_kernel(),
-        Job("marked labs", debian13.NAME, (*MARKED_PYTEST, *_labs_with_guest_marker())),
+        Job("marked labs", debian13.NAME, (*MARKED_PYTEST, *labs["others"])),
+        Job("relay labs", debian13.NAME, (*debian13.WITH_OLDER_WIREGUARD, *MARKED_PYTEST, *labs["relays"])),
         Job("kernel tests", debian13.NAME, (*LONG_PYTEST, "tests/kernel")),
         Job("unit tests", debian13.NAME, (*PYTEST, "tests/unit")),
     ]
