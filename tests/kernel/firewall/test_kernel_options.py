@@ -10,7 +10,8 @@ from meshd.core.plan.firewall import render
 from meshd.core.plan.kerneloptions import OPTIONS, MissingOptionError, option_probe_script
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.features.policy.nftables import chains
+from meshd.features.dns.redirect import DnsRedirectRuleset
+from meshd.features.policy.nftables import chains, kubeproxy
 from meshd.features.services.balancing import rules
 from meshd.features.services.ports.rules import Tables
 from meshd.system.kernel.firewall import nftoptions, nfttool
@@ -18,10 +19,12 @@ from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.host.sysctls import TCP_TIMEOUTS_S
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.support import nfts
+from tests.support.policy import Model
 
 RELEASES = [nfts.INSTALLED, *(pytest.param(each, marks=nfts.DOWNLOADS) for each in nfts.NEWER)]
 MAIN = render(gossip_port=7947, vxlan_port=4789)
 POLICY = Ruleset("policy", chains.SETS, chains.CHAINS).text("meshd")
+KUBE_PROXY = Ruleset("kubeproxy", kubeproxy.SETS, kubeproxy.CHAINS).text("meshd")
 SERVICES = rules.services(bytes(16)).text("meshd")
 PUBLISHED = rules.published_reply_ruleset().text("meshd")
 
@@ -62,7 +65,9 @@ DISPENSABLE = {
     "log in the main table": (r"\blog ", MAIN, "NFT_LOG"),
     "log in the policy": (r"\blog ", POLICY, "NFT_LOG"),
     "log on narrow paths": (r"\blog ", clamp.create_clamp_ruleset(4789).text("meshd"), "NFT_LOG"),
-    "reject": (r"\breject\b", SERVICES, "NFT_REJECT"),
+    "reject for services": (r"\breject\b", SERVICES, "NFT_REJECT"),
+    "reject for DNS": (r"\breject\b", DnsRedirectRuleset().text("meshd"), "NFT_REJECT"),
+    "reject for pods": (r"\breject\b", KUBE_PROXY, "NFT_REJECT"),
 }
 
 
@@ -75,6 +80,23 @@ def test_a_table_is_loaded_without_a_dispensable_statement(netns, firewall, refu
     assert netns.call(firewall.current, text) == (text, {})
     with closing(NftTableManager(OwnEvents())) as restarted:
         assert not netns.call(restarted.set, text)
+
+
+@pytest.mark.parametrize("table_exists", [False, True])
+def test_the_policys_further_rules_also_do_without_those_statements(netns, firewall, refuse, table_exists):
+    refuse(r"\blog |\breject\b|ct timeout")
+    policy = Model().tables
+    manager = firewall.for_feature_tables(policy.name, policy.sets)
+    text = policy.text(manager.table)
+    if table_exists:
+        netns.call(manager.set, text)
+    manager.extension = policy.extension(manager.table)
+    manager.addition = "".join(script(manager.table) for script in policy.additions)
+    netns.call(manager.set, text)
+    netns.call(manager.extend)
+    listing = netns.run("nft", "list", "ruleset").stdout
+    assert "chain m_extended_" in listing
+    assert "chain m_added_" in listing
 
 
 def test_a_table_regains_its_statements_when_the_module_is_loaded(netns, firewall, refuse):

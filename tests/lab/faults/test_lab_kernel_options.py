@@ -78,6 +78,20 @@ def test_without_timeout_policies_all_is_well(lab1, new_network, attach):
         assert "CONFIG_NF_CONNTRACK_TIMEOUT" in absent(host)
 
 
+@pytest.mark.long
+def test_without_log_statements_the_policy_is_enforced(lab1, new_network, attach):
+    (host,), network = lab1.hosts, new_network()
+    with refusing(host, r"\blog "):
+        web, client = attach(host, network), attach(host, network)
+        with closing(Server(web.ns, "web")), closing(Server(client.ns, "web")):
+            assert reaches(client, web.v4)
+            host.json("policy", "isolate", network, "--select", web.name, "--ingress")
+            with promise("an isolated endpoint gets only what a rule allows"):
+                assert not reaches(client, web.v4, seconds=SILENCE_S)
+            assert reaches(web, client.v4)
+        is_well(host)
+
+
 @pytest.mark.parametrize("pattern", ["jhash", pytest.param("zone set", marks=pytest.mark.long)])
 def test_a_policy_that_the_kernel_cannot_load_cuts_its_endpoints_off(lab1, new_network, attach, pattern):
     (host,), network = lab1.hosts, new_network()

@@ -413,9 +413,9 @@ class NftTableManager:
         return conditions & {*map(pruning.nonempty_set_condition, filled), *(self._tables or ())}
 
     def _prune_ruleset_text(self, text: str, holding: frozenset[str]) -> tuple[str, str]:
-        """Return the needed parts of ``text`` for this kernel, and the ending for their seal's name."""
+        """Return the needed parts of ``text``, and the ending for their seal's name."""
         needed = self._pruner.prune(text, holding)
-        return self._without_unsupported_statements(needed), "" if needed == text else f"_{_hash(needed)}"
+        return needed, "" if needed == text else f"_{_hash(needed)}"
 
     def _commit_element_changes(self, gone: Elements, new: Elements) -> list[KernelError]:
         table = self.table
@@ -585,7 +585,7 @@ class NftTableManager:
                 clear + script_with_elements(needed, elements, self.table, self._sets) + extension
             )
         except KernelError as error:
-            if not self.socket.options.explain(error, text):
+            if not self.socket.options.explain(error, text + extension):
                 raise
             kerneloptions.check_script_supported(
                 self._without_unsupported_statements(text), self.socket.options.missing

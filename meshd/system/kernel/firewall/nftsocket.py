@@ -12,6 +12,7 @@ from typing import Any
 
 from meshd.config import NETLINK_BATCH_BYTES
 from meshd.core.plan.elements import rewrite_for_older_nft
+from meshd.core.plan.kerneloptions import apply_option_fallbacks
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import nftelements, nfttool
@@ -112,7 +113,11 @@ class NftSocket:
         return refused
 
     def run(self, script: str) -> None:
-        """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""
+        """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError.
+
+        Statements that this kernel is known to lack are replaced with their fallbacks.
+        """
+        script = apply_option_fallbacks(script, self.options.missing)
         known = self._expected
         self._expected = None
         nfttool.run(self._own_events, ["-f", "-"], rewrite_for_older_nft(script))
