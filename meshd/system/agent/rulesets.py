@@ -1,5 +1,6 @@
 """Passes changes to the features' nftables rulesets from the event loop to the kernel thread."""
 
+import errno
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 
@@ -57,13 +58,10 @@ class Rulesets:
     def has_barrier_mark_rules(self) -> bool:
         """Return whether the rules on which the policy barrier depends were written without an error.
 
-        Rules count as written if the kernel lacks an option for them, or if nft is unusable. No retry helps
-        then, so the barrier must cut their endpoints off.
+        Rules also count as written after a lasting error, so that the barrier cuts their endpoints off.
         """
         errors = (each.error for each in self._tables if barrier.ALL_SETS.keys() & each.sets.keys())
-        return all(
-            error is None or isinstance(error, (MissingOptionError, UnusableNftError)) for error in errors
-        )
+        return all(error is None or _is_lasting(error) for error in errors)
 
     def are_pod_rules_pending(self) -> bool:
         """Return whether the NetworkPolicy rules that the barrier's filters serve are still unknown."""
@@ -145,3 +143,9 @@ class Rulesets:
         for ruleset in self._tables:
             ruleset.on_change = lambda: None
         return [*self._tables.values()]
+
+
+def _is_lasting(error: KernelError) -> bool:
+    """Return whether the rules were refused or nft is unusable, so that a retry is unlikely to help."""
+    is_refusal = error.errno in (errno.EINVAL, errno.EPERM)
+    return is_refusal or isinstance(error, (MissingOptionError, UnusableNftError))

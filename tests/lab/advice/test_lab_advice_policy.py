@@ -132,6 +132,7 @@ def test_diff_shows_why_the_kernel_refuses_the_policy(operator):
         shown = host.run("sh", "-c", command).stdout
         assert "table bridge meshd_policy" in shown, shown
         assert "not permitted" in shown, shown
+        assert "policy barrier" not in shown, shown  # its filters are in place
     ends(host)
     check_enforced(*containers)
 

@@ -109,6 +109,22 @@ def test_a_policy_that_the_kernel_cannot_load_cuts_its_endpoints_off(lab1, new_n
         assert "keeps trying" not in said
 
 
+@pytest.mark.long
+def test_a_policy_that_is_refused_for_an_unknown_reason_cuts_its_endpoints_off(lab1, new_network, attach):
+    (host,), network = lab1.hosts, new_network()
+    web, client = attach(host, network), attach(host, network)
+    with closing(Server(web.ns, "web")), closing(Server(client.ns, "web")):
+        with refusing(host, "m_extended_"):
+            assert reaches(client, web.v4)
+            isolated = host.meshctl("policy", "isolate", network, "--select", web.name, "--ingress")
+            assert "not in force" in isolated.stderr
+            with promise("an isolated endpoint gets only what a rule allows"):
+                assert not reaches(client, web.v4, seconds=SILENCE_S)
+            wait_for("status explains it", NOTICED_S, lambda: "cut off" in host.meshctl("status").stdout)
+        is_well(host)
+        assert reaches(web, client.v4)
+
+
 @pytest.fixture(scope="module")
 def load():
     """Block MODULES in this guest, and return a function that loads some of them after all."""

@@ -98,7 +98,8 @@ class Enforcer:
         elif error is not None:
             refused = REFUSED(
                 f"network policy is not up to date on this host: {error.what}",
-                "isolated endpoints cannot be attached until that is fixed; to see the difference",
+                "isolated endpoints cannot be attached until that is fixed, and running ones may be cut off; "
+                "to see the difference",
                 remedy=shell.meshctl("diff"),
             )
         if self.tables.lost:
