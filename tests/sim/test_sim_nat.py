@@ -312,6 +312,19 @@ def test_joining_host_behind_nat_is_not_suspected(timing):
     assert not world.accused()
 
 
+@pytest.mark.parametrize("delay_ms", range(0, 3000, 250))  # one round of probes among four hosts
+def test_two_sites_do_not_suspect_each_other_while_a_joining_host_has_no_tunnel_yet(delay_ms):
+    world, (server,), _ = build(1, homes=(2,))
+    world.run(delay_ms / 1000)
+    far = world.add_at(world.home())
+    world.without_wireguard.add(far)
+    world.run_until(lambda: far.node is not None, 1)
+    far.node.seen_before_joining(server.id, Address("203.0.113.2", 1).packed, world.now)
+    world.run(3)
+    assert world.reach(server, far).kind == "nat"
+    assert not world.accused()
+
+
 def test_replayed_handshake_request_of_a_member_starts_no_path_check(seed):
     world, (server, other) = build(seed, servers=2, homes=())
     recorded = []

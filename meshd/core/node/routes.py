@@ -5,7 +5,7 @@ Every path is just an address for gossip. A relayed peer's address is inside the
 
 * A peer moves to an address only after a Response has come from that address.
 * It moves to a path that is no better only after the current path has stopped answering. A much nearer relay
-  counts as better (relaychoice.py).
+  counts as better (relaychoice.py), and so does a server's first path to a hidden host.
 * Silence alone changes nothing, because the peer's kernel forwards without its daemon.
 
 Paths are stored in host-local records, so they survive a restart. While all datagrams come from the addresses
@@ -410,7 +410,9 @@ class PeerPathSelector:
         elif is_genuine:
             is_nearer = path.kind == RELAYED and path.relay == link.nearer
             is_better = is_nearer or _RANK[path.kind] < _RANK[link.route.kind]
-            if is_better or (link.lost_at is not None and not link.answered):
+            # Other sites probe a new hidden host through the servers, so these must not wait for a timeout.
+            is_first = not link.route.kind and member.facts.hidden and not self._own_member_facts.hidden
+            if is_better or is_first or (link.lost_at is not None and not link.answered):
                 self._adopt_working_path(member, link, path, now)
             elif link.fallback is None or _RANK[path.kind] < _RANK[link.fallback.kind]:
                 link.fallback = path
