@@ -125,7 +125,9 @@ def test_services_policy_and_diagnosis(operator: Operator, tmp_path: Path) -> No
     together(one, two, three)
     (tmp_path / "shop.toml").write_text(MANIFEST)
     if operator.fault == "loss":
-        assert "table inet lossy" in two.meshctl("ping", "host1").stdout
+        # The rule is named only if it happens to drop one of the few packets that are traced.
+        output = two.meshctl("ping", "host1").stdout
+        assert "table inet lossy" in output or "got no answer" in output, output
     else:
         operator.run(two, "ping host1")
     for command in (
