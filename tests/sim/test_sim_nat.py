@@ -264,6 +264,7 @@ def test_daemon_crash_and_restart_change_no_kernel_path(seed, silent):
     world.boot(world.hosts[silent])
     assert world.kernels == before
     settle(world)
+    world.run(0.1)  # the simulated LAN is as slow as a relay, whose answer may therefore arrive first
     assert world.kernels == before
 
 
