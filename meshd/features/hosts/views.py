@@ -190,11 +190,13 @@ def shared_join_token(cluster: Cluster) -> TokenShape:
 
 def with_public_seeds(cluster: Cluster, own: Seeds, shown: TokenShape) -> TokenShape:
     """Add the seeds at which this host calls members behind NAT. No record tells a new host of them."""
-    called = [
-        cluster.node.routes.address_of(each)
-        for each in members_called_through_nat(cluster)
-        if each.facts.hidden
-    ]
+    called = []
+    for member in members_called_through_nat(cluster):
+        source = cluster.node.peers.heard_from.get(member.id, member.address)
+        if member.facts.hidden:
+            called.append(cluster.node.routes.address_of(member))
+        elif source.host != member.address.host and len(source.packed) == len(member.facts.address):
+            called.append(source)  # this host has just joined, and the member has yet to learn of its NAT
     public = own.leading_to(called)[:2]
     addresses = [str(Address(*each)) for each in public if each.family]
     names = [f"{each.host}:{each.port}" for each in public if not each.family]

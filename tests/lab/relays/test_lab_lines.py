@@ -84,6 +84,17 @@ def test_two_homes_need_only_forwarded_ports_and_a_name(tmp_path, layout):
             ends(host)
 
 
+def test_a_token_has_the_other_homes_name_as_soon_as_its_host_has_joined(tmp_path):
+    with sites(tmp_path, 2, (Home(1, (1,)), Home(2, (2,))), bare=True) as site:
+        first, second = site.hosts
+        forward_ports(site, first)
+        publish(site.hosts, site.public(first))
+        site.join(first)
+        site.join(second, token=named_token(first))
+        site.all_alive()
+        assert second.get("token")["names"]
+
+
 @pytest.mark.parametrize(("interface", "network"), [(1492, 1370), (1500, 8858)], ids=["PPPoE", "jumbo"])
 def test_large_datagrams_leave_a_home_whose_own_interface_is_too_small(tmp_path, interface, network):
     with sites(tmp_path, 3, (Home(1, (2,)), Home(2, (3,))), bare=True) as site:
