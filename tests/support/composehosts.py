@@ -18,20 +18,13 @@ from trio.from_thread import run as in_daemon
 
 from meshctl import dockercli
 from meshctl.client import Client, error_from_response
-from meshctl.compose import (
-    checks,
-    locations,
-    mountchanges,
-    networks,
-    override,
-    plan,
-    rollout,
-    takeover,
-    teardown,
-)
-from meshctl.compose.placement import Placement
-from meshctl.compose.plan import UpOptions
-from meshctl.compose.project import Compose, Project
+from meshctl.compose.checks import checks, mountchanges
+from meshctl.compose.files import override
+from meshctl.compose.local import locations, rollout, takeover, teardown
+from meshctl.compose.model import networks, plan
+from meshctl.compose.model.placement import Placement
+from meshctl.compose.model.plan import UpOptions
+from meshctl.compose.model.project import Compose, Project
 from meshd.api.dispatch import ApiDispatcher
 from meshd.core.state import compose
 from meshd.errors import MeshdError

@@ -7,27 +7,18 @@ from typing import Any
 import click
 
 from meshctl import dockercli
-from meshctl.compose import (
-    checks,
-    dryrun,
-    hosts,
-    images,
-    interrupts,
-    locations,
-    lock,
-    logs,
-    override,
-    placement,
-    plan,
-    ps,
-    teardown,
-    worker,
-)
-from meshctl.compose.deployment import Deployment, take_down
-from meshctl.compose.placement import format_names
-from meshctl.compose.plan import UpOptions
-from meshctl.compose.rollout import Rollout
-from meshctl.compose.selection import Selection, host_name, project_options
+from meshctl.compose import logs, ps
+from meshctl.compose.checks import checks
+from meshctl.compose.deploy import images
+from meshctl.compose.deploy.deployment import Deployment, take_down
+from meshctl.compose.files import override
+from meshctl.compose.files.selection import Selection, host_name, project_options
+from meshctl.compose.local import dryrun, interrupts, locations, lock, teardown
+from meshctl.compose.local.rollout import Rollout
+from meshctl.compose.model import placement, plan
+from meshctl.compose.model.placement import format_names
+from meshctl.compose.model.plan import UpOptions
+from meshctl.compose.remote import hosts, worker
 from meshctl.group import SuggestingGroup, repeatable_option
 from meshctl.listing import Record
 from meshctl.output import Invocation

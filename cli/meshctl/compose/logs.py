@@ -12,10 +12,10 @@ from typing import Any
 
 import click
 
-from meshctl.compose import hosts
-from meshctl.compose.containerlogs import Line, follow_logs, read_logs
-from meshctl.compose.placement import require_known_names
-from meshctl.compose.selection import Selection, project_options_without_f
+from meshctl.compose.deploy.containerlogs import Line, follow_logs, read_logs
+from meshctl.compose.files.selection import Selection, project_options_without_f
+from meshctl.compose.model.placement import require_known_names
+from meshctl.compose.remote import hosts
 from meshctl.errors import Failed
 from meshctl.output import Invocation
 from meshctl.params import DURATION, WORD, ParsedParamType

@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
-from meshctl.compose import placement, survey
-from meshctl.compose.placement import format_names
-from meshctl.compose.selection import Selection, host_name, project_options
+from meshctl.compose.files.selection import Selection, host_name, project_options
+from meshctl.compose.model import placement, survey
+from meshctl.compose.model.placement import format_names
 from meshctl.errors import InvalidRequest
 from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation

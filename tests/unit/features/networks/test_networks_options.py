@@ -10,9 +10,9 @@ import trio
 from click.testing import CliRunner
 
 from meshctl.commands import network, podman
-from meshctl.compose import networks
-from meshctl.compose.placement import Placement
-from meshctl.compose.project import Project
+from meshctl.compose.model import networks
+from meshctl.compose.model.placement import Placement
+from meshctl.compose.model.project import Project
 from meshctl.errors import Failed
 from meshd.core.state.networks.request import OPTIONS
 from meshd.errors import MeshdError

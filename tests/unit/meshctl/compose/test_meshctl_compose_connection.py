@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from meshctl.compose import hosts, session, ssh, steps
-from meshctl.compose.connection import Connection, Terminal
+from meshctl.compose.deploy import steps
+from meshctl.compose.remote import hosts, session, ssh
+from meshctl.compose.remote.connection import Connection, Terminal
 from meshctl.errors import Failed, Unreachable
 
 pytestmark = pytest.mark.slow
@@ -16,7 +17,10 @@ pytestmark = pytest.mark.slow
 LOGIN = f"echo {ssh.LOGGED_IN} >&2"
 WORKER = """
 import pathlib, sys, types
-from meshctl.compose import commands, lock, session, worker
+from meshctl.compose import commands
+from meshctl.compose.local import lock
+from meshctl.compose.remote import session
+from meshctl.compose.remote import worker
 lock.FOLDER = pathlib.Path(sys.argv[1])
 worker.SILENCE_S = float(sys.argv[2])
 session.Session.project = types.SimpleNamespace(name="shop")
@@ -74,7 +78,7 @@ def test_a_stopped_daemon_is_reported_as_unreachable(connect):
 
 def test_a_wrong_sudo_password_is_asked_again_and_the_right_one_is_reused(connect, monkeypatch):
     typed = ["wrong", "right"]
-    monkeypatch.setattr("meshctl.compose.connection.TERMINAL", os.devnull)
+    monkeypatch.setattr("meshctl.compose.remote.connection.TERMINAL", os.devnull)
     monkeypatch.setattr("getpass.getpass", lambda _: typed.pop(0))
     ask = f'printf {ssh.PASSWORD_PROMPT} >&2; read word; [ "$word" = right ]'
     terminal = Terminal()
@@ -85,7 +89,7 @@ def test_a_wrong_sudo_password_is_asked_again_and_the_right_one_is_reused(connec
 
 
 def test_a_sudo_password_without_a_terminal_is_refused(connect, monkeypatch, tmp_path):
-    monkeypatch.setattr("meshctl.compose.connection.TERMINAL", tmp_path / "missing")
+    monkeypatch.setattr("meshctl.compose.remote.connection.TERMINAL", tmp_path / "missing")
     with pytest.raises(Failed, match="sudo on host2 needs a password"):
         connect(f"{LOGIN}; printf {ssh.PASSWORD_PROMPT} >&2; read word; exit 1")
 

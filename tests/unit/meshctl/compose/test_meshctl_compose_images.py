@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from meshctl.compose.imageplan import Distribution, Image, Inventory, list_needs
-from meshctl.compose.project import Project
+from meshctl.compose.deploy.imageplan import Distribution, Image, Inventory, list_needs
+from meshctl.compose.model.project import Project
 from meshctl.errors import Failed
 
 BUILT = {"build": {}}

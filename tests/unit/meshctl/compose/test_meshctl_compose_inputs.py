@@ -9,11 +9,12 @@ import msgspec
 import pytest
 
 from meshctl import dockercli
-from meshctl.compose import differences, inputcopies, inputdigests, inputmounts, inputs, override
-from meshctl.compose.placement import Placement
-from meshctl.compose.plan import Plan
-from meshctl.compose.project import Compose, Project
-from meshctl.compose.survey import Survey
+from meshctl.compose.checks import differences
+from meshctl.compose.files import inputcopies, inputdigests, inputmounts, inputs, override
+from meshctl.compose.model.placement import Placement
+from meshctl.compose.model.plan import Plan
+from meshctl.compose.model.project import Compose, Project
+from meshctl.compose.model.survey import Survey
 from meshctl.errors import Failed
 
 SITE = "conf:/etc/nginx/conf.d:ro"

@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from meshctl import dockercli
-from meshctl.compose import checks, locations, mountchanges, networks, placement
-from meshctl.compose.placement import Placement
-from meshctl.compose.plan import UpOptions
-from meshctl.compose.project import COMPLETED, STARTED, Project
+from meshctl.compose.checks import checks, mountchanges
+from meshctl.compose.local import locations
+from meshctl.compose.model import networks, placement
+from meshctl.compose.model.placement import Placement
+from meshctl.compose.model.plan import UpOptions
+from meshctl.compose.model.project import COMPLETED, STARTED, Project
 from meshctl.errors import Failed, NotFound
 
 HOSTS = ("host1", "host2", "host3")

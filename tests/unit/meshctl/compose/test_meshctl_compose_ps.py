@@ -5,9 +5,9 @@ import json
 import msgspec
 import pytest
 
-from meshctl.compose import inputdigests
+from meshctl.compose.files import inputdigests
+from meshctl.compose.model.survey import Survey
 from meshctl.compose.ps import differing_aspects
-from meshctl.compose.survey import Survey
 from meshd.runtimes.docker import engine
 from tests.support.api_site import Site
 

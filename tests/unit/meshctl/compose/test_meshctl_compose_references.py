@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshctl.compose import inputs, references
-from meshctl.compose.project import Compose
+from meshctl.compose.files import inputs, references
+from meshctl.compose.model.project import Compose
 from meshctl.errors import Failed
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshctl.compose.project import COMPLETED, STARTED, Project
-from meshctl.compose.schedule import Action, make_schedule
+from meshctl.compose.deploy.schedule import Action, make_schedule
+from meshctl.compose.model.project import COMPLETED, STARTED, Project
 
 HOSTS = ("host1", "host2", "host3")
 STARTS = (Action.START, Action.UPDATE, Action.RUN)

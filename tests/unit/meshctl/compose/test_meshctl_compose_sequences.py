@@ -13,8 +13,9 @@ import trio
 from trio.from_thread import run as in_daemon
 from trio.from_thread import run_sync
 
-from meshctl.compose import datachecks, locations, mountchanges, ties, unrecorded
-from meshctl.compose.data import DataMount
+from meshctl.compose.checks import datachecks, mountchanges, ties, unrecorded
+from meshctl.compose.local import locations
+from meshctl.compose.model.data import DataMount
 from meshctl.errors import Failed
 from meshd.core.state.compose import DataLocations
 from meshd.features.dns.zone import Zone

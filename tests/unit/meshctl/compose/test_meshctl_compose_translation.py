@@ -5,7 +5,7 @@ from ipaddress import ip_address
 import msgspec
 import pytest
 
-from meshctl.compose import balance, networks
+from meshctl.compose.model import balance, networks
 from meshd.config import PoolSettings
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.claims import NetworkResourceIndex

@@ -1,0 +1,159 @@
+"""Makes the plan for `up`, and refuses one that would lose data or fail halfway. It changes nothing."""
+
+from collections.abc import Set
+
+from meshctl import dockercli
+from meshctl.client import Client
+from meshctl.compose.checks import datachecks, differences, mountchanges, ties, unrecorded
+from meshctl.compose.local import retiring
+from meshctl.compose.model import data, networks, survey
+from meshctl.compose.model.paths import exists
+from meshctl.compose.model.placement import Placement, format_names, require_known_names
+from meshctl.compose.model.plan import Plan, UpOptions
+from meshctl.compose.model.project import Project, inspect
+from meshctl.errors import Failed
+from meshctl.listing import Record
+from meshctl.report import warn
+
+
+def check_options(project: Project, options: UpOptions) -> None:
+    """Pass on Compose's warnings. Raises Failed if an option names an unknown service."""
+    require_known_names("--recreate", "service", options.recreate, project.services)
+    warn(*(f"Compose says: {each}" for each in project.warnings))
+
+
+def make_plan(
+    client: Client,
+    me: str,
+    project: Project,
+    placement: Placement,
+    options: UpOptions,
+    incoming: Set[str] = frozenset(),
+) -> Plan:
+    """Check a placement against the project and the hosts. Raises Failed."""
+    require_known_names(
+        "the placement", "service", [*placement.services, *placement.balance], project.services
+    )
+    dockercli.run_for_output(None, "version")  # fails with advice if Docker is down
+    stores = data.declared_mounts(project)
+    before = survey.query_hosts(
+        client,
+        project.name,
+        volumes=(one.source for one in stores if one.kind == "volume"),
+        networks=(one["name"] for one in project.networks.values()),
+    )
+    require_known_names("the placement", "host", placement.all_hosts(), before.hosts)
+    if why := before.silent().get(me):
+        raise Failed(
+            f"{why}; nothing was changed", "check the unit: systemctl status meshd-docker-names.socket"
+        )
+    images = {
+        name: inspect("image", project.image(name))
+        for name in project.services
+        if me in placement.hosts(name)
+    }
+    stores += data.anonymous_volumes(project, before, images)
+    only_networks = project.networks.keys() - {each.name for each in stores}
+    per_host = data.select(
+        "per_host", (each for each in placement.per_host if each not in only_networks), stores, project
+    )
+    plan = Plan(
+        me,
+        project,
+        placement,
+        networks.plan(client, project, placement),
+        [each for each in data.tied_to_a_host(project, stores) if each.source not in per_host],
+        before,
+        per_host,
+        data.select("--copied", options.copied, stores, project),
+        data.select("--abandon", options.abandon, stores, project),
+        options.all_hosts,
+        incoming,
+        options.remove_orphans,
+    )
+    if both := plan.copied & plan.abandoned:
+        raise Failed(
+            f"--copied and --abandon both name {format_names(both)}; nothing was changed", "choose one"
+        )
+    networks.check_shared_bridges(client, project, placement, before)
+    on_lan = [
+        key for key, config in project.networks.items() if _network_driver(config) in networks.LAN_DRIVERS
+    ]
+    found = [
+        *ties.shared_mount_constraints(plan.stores),
+        *ties.service_setting_constraints(project, [*plan.networks, *on_lan], all_hosts=plan.all_hosts),
+        *datachecks.location_constraints(plan),
+    ]
+    ties.check_placement(
+        project, placement, found, before.hosts.keys() - (before.silent().keys() - placement.all_hosts())
+    )
+    mountchanges.check_changed_mounts(plan)
+    datachecks.check_data(plan)
+    unrecorded.check_unrecorded_data(client, plan)
+    _check_docker_accepts_plan(plan)
+    _check_secret_files(plan)
+    retiring.check_orphans(plan)
+    warn(*differences.plan_warnings(plan))
+    return plan
+
+
+def _network_driver(network: Record) -> str | None:
+    return (
+        inspect("network", network["name"]).get("Driver")
+        if network.get("external")
+        else network.get("driver")
+    )
+
+
+def _check_docker_accepts_plan(plan: Plan) -> None:
+    """Raise Failed if Docker would refuse a step after the old containers have been stopped."""
+    project = plan.project
+    starting = [plan.project.services[name] for name in plan.starting()]
+    own = {each["name"] for each in plan.before.containers(plan.me) if each["service"] in project.services}
+    elsewhere = [host for host in plan.before.hosts if host != plan.me and plan.before.containers(host)]
+    for network in plan.networks.values():
+        if (
+            elsewhere
+            and network.outdated.get("Driver") == "meshd"
+            and network.is_subnet_still_taken()
+            and not network.existing
+        ):
+            raise Failed(
+                f"Docker's network {network.name} must be replaced, "
+                f"but {format_names(elsewhere)} may still use "
+                "its subnet; nothing was changed",
+                "run docker compose down there, which keeps named volumes, and repeat this command",
+            )
+        if network.outdated and (others := {*dockercli.containers_on_network(network.outdated, None)} - own):
+            raise Failed(
+                f"Docker's network {network.name} must be replaced, but {format_names(others)} is on it too; "
+                "nothing was changed",
+                f"remove each such container, or run: docker network disconnect {network.name} CONTAINER",
+            )
+    used = {
+        "network": [
+            project.networks[key] for one in starting for key in {*one.get("networks", ())} - {*plan.networks}
+        ],
+        "volume": [
+            project.volumes.get(mount.get("source"), {})
+            for one in starting
+            for mount in one.get("volumes", ())
+        ],
+    }
+    for kind, configs in used.items():
+        for name in (each["name"] for each in configs if each.get("external")):
+            if not inspect(kind, name):
+                create = f"{'meshctl' if kind == 'network' else 'docker'} {kind} create {name}"
+                raise Failed(f"this host lacks the external {kind} {name}; nothing was changed", create)
+
+
+def _check_secret_files(plan: Plan) -> None:
+    """Raise Failed if this host lacks the file of a secret or config, which Docker would refuse."""
+    for name in plan.starting():
+        for kind, declared in (("secrets", plan.project.secrets), ("configs", plan.project.configs)):
+            for each in plan.project.services[name].get(kind, ()):
+                path = declared.get(each["source"], {}).get("file", "").replace("$$", "$")
+                if path and path not in plan.incoming and not exists(path):
+                    raise Failed(
+                        f"this host lacks the file {path} of {name}; nothing was changed", "copy it here"
+                    )

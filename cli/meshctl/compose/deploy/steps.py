@@ -1,0 +1,165 @@
+"""The operations with which a worker carries out its host's part of `up --all` and `down --all`."""
+
+import contextlib
+import json
+from pathlib import Path
+from typing import NamedTuple
+
+from meshctl import dockercli
+from meshctl.compose.checks import checks
+from meshctl.compose.files import inputcopies, inputs, override
+from meshctl.compose.files.inputs import Inputs
+from meshctl.compose.local import dryrun, lock, teardown
+from meshctl.compose.local.rollout import Rollout
+from meshctl.compose.model.placement import format_names
+from meshctl.compose.model.plan import UpOptions, plan_load_balancing
+from meshctl.compose.model.project import Compose
+from meshctl.compose.remote.session import Session, operation
+from meshctl.errors import Failed
+from meshctl.listing import Record
+from meshctl.report import note
+
+
+class HostPlan(NamedTuple):
+    """What a host will do."""
+
+    starting: list[str]
+    takes_over: bool  # whether it must stop its containers to replace Docker's networks
+    balanced: list[str]  # the services that will be load-balanced
+    labels: dict[str, str]  # the generated labels of those
+    # Descriptions for the user:
+    copies: list[str]
+    preparations: list[str]
+    removals: list[str]
+
+
+@operation
+def collect_inputs(session: Session, variables: dict[str, str | None], options: UpOptions) -> Inputs:
+    """Read the files that all hosts need."""
+    override.check_loader_is_used(session.command)
+    checks.check_options(session.project, options)
+    for job in filter(session.project.is_awaited_to_complete, sorted(session.project.enabled)):
+        if len(hosts := session.placement.hosts(job)) > 1:
+            note(f"the job {job} runs on {format_names(hosts)} in turn; to run it once, place it on one host")
+    return inputs.collect(session.command, session.project, session.placement, variables)
+
+
+@operation
+def take_lock(session: Session, timeout: float) -> None:
+    """Wait for other commands that change the project, and keep them out until this worker ends."""
+    session.cleanup.enter_context(lock.hold(session.project.name, timeout))
+
+
+@operation
+def check_host(session: Session, incoming: Inputs, options: UpOptions, is_origin: bool) -> HostPlan:
+    """Make this host's plan. It changes nothing, and does not need the project's files."""
+    client = session.client
+    plan = checks.make_plan(client, session.me, session.project, session.placement, options, incoming.paths())
+    if not is_origin:
+        _check_compose_knows_the_keys(session)
+    copies = inputcopies.check(incoming, plan, is_origin=is_origin)
+    session.plan = plan
+    session.inputs = incoming
+    session.rollout = Rollout(
+        client, session.command, plan, options, lambda: inputcopies.require_unchanged(incoming)
+    )
+    return HostPlan(
+        plan.starting(),
+        any(each.outdated for each in plan.networks.values()),
+        [*filter(plan.wants_balancing, plan.starting())],
+        {name: each.label for name, each in plan_load_balancing(client, plan).items()},
+        copies,
+        [*dryrun.describe_preparations(plan)],
+        [*dryrun.describe_removals(plan)],
+    )
+
+
+def _check_compose_knows_the_keys(session: Session) -> None:
+    """Raise Failed if this host's Compose is missing, or is older than the origin's and lacks a feature."""
+    command = Compose(Path("/"), ("-",), session.project.name, ("/dev/null",))
+    version = command.output("version", "--short").strip()
+    try:
+        command.output("config", "--no-consistency", text=json.dumps({"services": session.project.services}))
+    except Failed as error:
+        if "not allowed" in error.what:  # other errors may be due to files that have yet to be copied
+            what = f"Compose {version} cannot run the project: {error.what}; nothing was changed"
+            raise Failed(what, "upgrade Compose on that host") from None
+
+
+@operation
+def install_inputs(session: Session, is_origin: bool) -> None:
+    """Write the project's files, and verify that Compose reads them as it did on the origin."""
+    inputcopies.install(session.inputs, session.project, is_origin=is_origin)
+    for name, config in (session.command.config().get("services") or {}).items():
+        if _variable_settings(config) != _variable_settings(session.project.services.get(name, {})):
+            raise Failed(
+                f"{name} would get another image, command or environment here; no container was changed",
+                "compare docker compose config on the hosts, and set exported variables in .env instead",
+            )
+
+
+def _variable_settings(config: Record) -> tuple[object, ...]:
+    variables = {name: value for name, value in config.get("environment", {}).items() if value is not None}
+    return config.get("image"), config.get("command"), variables
+
+
+@operation
+def prepare_host(session: Session, remembered: Record) -> None:
+    """Create the networks and the generated files."""
+    dockercli.print_dns_setup_note(session.client)
+    session.rollout.prepare(remembered)
+
+
+@operation
+def make_room(session: Session, services: set[str]) -> None:
+    """Remove the old containers that would keep services from starting."""
+    session.rollout.make_room(services)
+
+
+@operation
+def start_services(session: Session, services: set[str], updated: set[str]) -> set[str]:
+    """Start or update services after others were ``updated``. Return those that were restarted or moved."""
+    before = session.plan.before
+    moved = {
+        name
+        for host in before.hosts
+        for name in services & before.running(host) - before.running(session.me)
+        if not session.plan.wants_balancing(name)
+    }
+    return session.rollout.start_in_order(sorted(services), updated) | moved
+
+
+@operation
+def retire_services(session: Session, services: set[str] | None) -> None:
+    """Remove the containers that these services have left behind, or with None all such and the orphans."""
+    session.rollout.retire(services)
+
+
+@operation
+def stop_services(session: Session, services: set[str]) -> None:
+    """Stop services that have containers on this host."""
+    _command_for_containers(session).run("stop", *sorted(services))
+
+
+@operation
+def remove_part(session: Session) -> list[str]:
+    """Remove this host's part of the project, and return the names of its containers."""
+    removed = teardown.remove_part(
+        session.client, session.me, _command_for_containers(session), session.project
+    )
+    return [each["name"] for each in removed]
+
+
+@operation
+def remove_from_cluster(session: Session) -> None:
+    """Remove the project's networks and load-balanced services."""
+    teardown.remove_from_cluster(session.client, session.me, session.project)
+
+
+def _command_for_containers(session: Session) -> Compose:
+    """Return a command with the project's files, or if this host's do not match, one that needs no files."""
+    command = session.command._replace(name=session.project.name)
+    with contextlib.suppress(Failed, OSError):
+        if session.project.enabled <= command.config().get("services", {}).keys():
+            return command
+    return Compose(command.folder if command.folder.is_dir() else Path("/"), name=command.name)

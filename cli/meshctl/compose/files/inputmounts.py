@@ -1,0 +1,130 @@
+"""Decides which of the paths that containers mount are configuration, and which may be data."""
+
+import os
+import re
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from meshctl.compose.model import data
+from meshctl.compose.model.data import DataMount
+from meshctl.compose.model.placement import Placement
+from meshctl.compose.model.project import Project
+
+# A larger mount counts as data.
+FILES_MAX = 2000
+SIZE_MAX_MIB = 16
+DATA_FILE = re.compile(r"PG_VERSION|ibdata1|WiredTiger|MANIFEST-\d+|.*\.(rdb|aof|ibd|mdb|sst|wal|duckdb|log)")
+DATA_FOLDERS = ("data", "pgdata", "db", "media", "upload", "uploads", "backup", "backups")
+SQLITE_HEADER = b"SQLite format 3\0"
+# Paths in a container of configuration files that their programs only read, even without :ro.
+NEVER_REWRITTEN = re.compile(
+    r".*/(nginx|haproxy|httpd|apache2|traefik|envoy|prometheus|alertmanager|mysql|postgresql|php)[/.].*"
+    r"|.*/Caddyfile|.*\.(sh|sql|template)"
+)
+
+
+class InputMount(NamedTuple):
+    """A bind mount, config or secret that its services seem only to read."""
+
+    path: Path
+    store: DataMount
+    contents: list[Path]  # the path with its links resolved, and all below it; empty if missing or not copied
+    obstacle: str = ""  # why it is not copied
+
+    @property
+    def is_rewritable(self) -> bool:
+        """Whether this is a configuration file that its service may rewrite, as Redis does."""
+        return not all(map(NEVER_REWRITTEN.fullmatch, self.store.written_at))
+
+
+def find(project: Project, placement: Placement) -> Iterator[InputMount]:
+    """Yield the mounts, except writable data, sockets, and paths of which each host has its own."""
+    per_host = per_host_paths(project, placement)
+    stores = [
+        each
+        for each in data.mounts_and_files(project)
+        if each.path and not data.HOST_PATH.fullmatch(str(each.path))
+    ]
+    written = [each for each in stores if each.written_at and not _is_config_file(each)]
+    for store in stores:
+        path = Path(str(store.path))
+        if store.kind == "volume" or store in written or is_within(path, per_host) or path.is_socket():
+            continue
+        real = resolve(path, project.folder)
+        contents: list[Path] = []
+        obstacle = _location_obstacle(store, real, project.folder, written)
+        if not obstacle and real.exists():
+            contents, obstacle = list_configuration(real, per_host)
+        yield InputMount(path, store, contents, obstacle)
+
+
+def per_host_paths(project: Project, placement: Placement) -> list[Path]:
+    """Return the files and folders that per_host names."""
+    names = {*placement.per_host} - project.volumes.keys() - project.networks.keys()
+    return [Path(os.path.normpath(project.folder / name)) for name in names]
+
+
+def is_within(path: Path, others: Collection[Path | str]) -> bool:
+    """Return whether a path is one of the others, or below one."""
+    return any(map(path.is_relative_to, others))
+
+
+def resolve(path: Path, folder: Path) -> Path:
+    """Resolve the symbolic links in a path, except those that lead to the project's folder."""
+    real = Path(os.path.realpath(path))
+    return folder / real.relative_to(folder.resolve()) if real.is_relative_to(folder.resolve()) else real
+
+
+def walk(path: Path, skipped: Collection[Path | str]) -> Iterator[Path]:
+    """Yield a path and all below it, without following symbolic links."""
+    if path.name != ".git" and not is_within(path, skipped):
+        yield path
+        if path.is_dir() and not path.is_symlink():
+            for child in sorted(path.iterdir()):
+                yield from walk(child, skipped)
+
+
+def _is_config_file(store: DataMount) -> bool:
+    return all(map(data.CONFIG_FILE.fullmatch, store.written_at)) and os.path.isfile(str(store.path))
+
+
+def _location_obstacle(store: DataMount, real: Path, folder: Path, written: list[DataMount]) -> str:
+    if real == folder:
+        return "it is the project's whole folder"
+    if not real.is_relative_to(folder) and (store.kind == "folder" or real.is_dir()):
+        return "it is outside the project's folder"
+    for other in written:
+        path = resolve(Path(str(other.path)), folder)
+        if path.is_relative_to(real) or real.is_relative_to(path):
+            return f"a service may write to {other.name}"
+    for _, target in sorted(store.mounted):
+        if real.is_dir() and Path(target).name in DATA_FOLDERS:
+            return f"a folder at {target} usually has data"
+    return ""
+
+
+def list_configuration(root: Path, per_host: Collection[Path | str]) -> tuple[list[Path], str]:
+    """Return the contents of a mount, or else the reason not to copy them."""
+    found = []
+    size = 0
+    try:
+        for path in walk(root, per_host):
+            found.append(path)
+            size += 0 if path.is_dir() else path.lstat().st_size
+            if len(found) > FILES_MAX or size > SIZE_MAX_MIB << 20:
+                return [], f"it has more than {FILES_MAX} files or {SIZE_MAX_MIB} MiB"
+            if path.name != path.name.encode(errors="replace").decode():
+                return [], f"the name {os.fsencode(path.name)!r} is not UTF-8"
+            if not path.is_symlink() and not path.is_dir() and _is_data_file(path):
+                return [], f"{path.name} seems to be a database, log or socket"
+    except OSError as error:
+        return [], f"{error.filename} cannot be read"
+    return found, ""
+
+
+def _is_data_file(path: Path) -> bool:
+    if DATA_FILE.fullmatch(path.name) or not path.is_file():
+        return True
+    with path.open("rb") as stream:
+        return stream.read(len(SQLITE_HEADER)) == SQLITE_HEADER

@@ -1,0 +1,251 @@
+"""Writes the Compose files that limit a project to this host's part, and finds the user's own files.
+
+The host's part is an override file in STATE. A file in the project's folder, the loader, makes plain
+`docker compose` commands apply it. The loader is the same on all hosts, so copying the folder does no harm.
+"""
+
+import contextlib
+import json
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from meshctl.compose.files import inputdigests
+from meshctl.compose.model import balance
+from meshctl.compose.model.plan import Plan
+from meshctl.compose.model.project import Compose
+from meshctl.errors import Failed
+from meshctl.listing import Record
+from meshctl.report import warn
+from meshctl.setup.files import replace_atomically
+
+STATE = Path("/var/lib/meshd-compose")
+PREVIOUS_INPUTS = "previous"  # in ``inputs_folder``: the last version of each replaced input
+# The files that Compose looks for. It loads the first of each list that exists.
+BASES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+OVERRIDES = (
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+)
+MARK = "# Written by `meshctl compose up`, and removed by `meshctl compose down`. Do not edit it."
+WITHOUT_MESHD = "# To run the whole project on a machine without meshd, delete this file there."
+OPTIONS = "# Options: "
+NAMES_MAX_CHARS = 238  # the most that fits into an endpoint's label
+SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
+# The name of a network that does not exist. Compose prints it when it refuses to start an unplaced service.
+UNPLACED = "run-meshctl-compose-up-to-place-new-services"
+
+
+def locate_user_files(
+    files: Sequence[str], name: str | None, env_files: Sequence[str]
+) -> tuple[Compose, Record]:
+    """Return the command for the user's own files, and the options that select them. Raises Failed.
+
+    An option that is not given keeps the value that it had in the last `up`.
+    """
+    # Like Compose, keep the symbolic links in the shell's path. Bind mounts would change otherwise.
+    shells = Path(os.environ.get("PWD", ""))
+    here = shells if shells.is_absolute() and shells.resolve() == Path.cwd() else Path.cwd()
+    folder = Path(os.path.normpath(here / files[0])).parent if files else here
+    options: Record = {}
+    for path in _generated_loader_files(folder):
+        with contextlib.suppress(ValueError, IndexError, TypeError):
+            options |= json.loads(path.read_text().splitlines()[1].removeprefix(OPTIONS))
+    for key, paths in (("files", files), ("env_files", env_files)):
+        if paths:
+            options[key] = [os.path.relpath(here / one, folder) for one in paths]
+    if name:
+        options["name"] = name
+    env_files = tuple(options.get("env_files", ()))
+    chosen = (
+        options.get("files") or _files_from_environment(folder, env_files) or _default_compose_files(folder)
+    )
+    own = tuple(each for each in chosen if not is_loader_path(folder / each))
+    if not own:
+        raise Failed(f"{folder} has no Compose file", "change to the project's folder, or use --file")
+    return Compose(folder, own, options.get("name"), env_files), options
+
+
+def host_override_path(project: str) -> Path:
+    """Return the path of the override file with this host's part."""
+    return STATE / f"{project}.yaml"
+
+
+def inputs_folder(project: str) -> Path:
+    """Return the folder with the manifest and the backups of a project's inputs. Only root can read it."""
+    return STATE / f"{project}.inputs"
+
+
+def part(plan: Plan, balanced: Mapping[str, balance.BalancingChanges], command: Compose | None = None) -> str:
+    """Return the override file with this host's part. Without ``command``, it has no digests of inputs."""
+    digests = inputdigests.by_service(command, plan) if command else {}
+    lines = [MARK, "services:"]
+    for name in plan.project.services:
+        if name in plan.local():
+            lines += [
+                f"  {_json(name)}:",
+                *(
+                    f"    {each}"
+                    for each in _service_override_lines(plan, name, balanced.get(name), digests.get(name))
+                ),
+            ]
+        else:
+            lines.append(f"  {_json(name)}: !reset null")
+    lines.append("networks:" if plan.networks else "")
+    for key, network in plan.networks.items():
+        # A service that is added later has passed no check. It still uses the old key, and so cannot start.
+        lines.append(f"  {_json(key)}: !override {_json({'name': UNPLACED, 'external': True})}")
+        lines.append(f"  {_json(f'{key}-meshd')}: {_json({'name': network.name, 'external': True})}")
+    # In an included file, Compose fills in such a config's content, and then refuses it for having both keys.
+    variables = {
+        key: each["environment"] for key, each in plan.project.configs.items() if "environment" in each
+    }
+    lines += ["configs:"] if variables else []
+    for key, variable in variables.items():
+        lines.append(f"  {_json(key)}: {{environment: !reset null, content: {_json(f'${{{variable}}}')}}}")
+    return "\n".join([*lines, ""])
+
+
+def check_loader_is_used(compose: Compose) -> None:
+    """Raise Failed if a plain `docker compose up` would skip the loader, and so start all hosts' services."""
+    loader = compose.folder / OVERRIDES[0]
+    listed = _files_from_environment(compose.folder, compose.env_files)
+    purpose = "which limits plain Compose commands to this host's services; nothing was changed"
+    if not is_loader_path(loader):
+        hint = f"give your file the other name that Compose accepts: mv -n {OVERRIDES[0]} {OVERRIDES[1]}"
+        raise Failed(f"the name {loader.name} is needed for a generated file, {purpose}", hint)
+    if listed and compose.folder / listed[-1] != loader:
+        hint = f"set COMPOSE_FILE={':'.join([*compose.files, loader.name])}"
+        raise Failed(f"COMPOSE_FILE must end with the generated file {loader.name}, {purpose}", hint)
+
+
+def write_override_files(compose: Compose, options: Record, project: str, text: str) -> None:
+    """Write this host's part and the loader."""
+    # Compose takes an include that starts with the main file for a cycle, so an empty file comes first.
+    empty = STATE / ".empty.yaml"
+    write_state_file(empty, "services: {}\n")
+    write_state_file(host_override_path(project), text)
+    include: Record = {
+        "path": [str(empty), *compose.files, str(host_override_path(project))],
+        "project_directory": ".",
+    }
+    if compose.env_files:
+        include["env_file"] = compose.env_files
+    # The loader hides any other override file. So it discards the main file, and includes all files in order.
+    lines = [
+        MARK,
+        OPTIONS + json.dumps(options),
+        WITHOUT_MESHD,
+        *(f"{each}: !reset {{}}" for each in SECTIONS),
+        "---",
+    ]
+    lines += [f"name: {_json(project)}"] if options else []
+    lines += [f"include: [{_json(include).replace('$', '$$')}]", ""]
+    has_main = _default_compose_files(compose.folder) or _files_from_environment(
+        compose.folder, compose.env_files
+    )
+    replace_atomically(
+        compose.folder / (OVERRIDES[0] if has_main else BASES[0]), "\n".join(lines).encode(), 0o644
+    )
+    if "files" in options:
+        warn("run plain `docker compose` commands without -f, or they also start the other hosts' services")
+
+
+def remove_override_files(compose: Compose, project: str) -> None:
+    """Remove the files that ``write_override_files`` wrote."""
+    listed = [compose.folder / each for each in _files_from_environment(compose.folder, compose.env_files)]
+    for path in (*_generated_loader_files(compose.folder), host_override_path(project)):
+        path.unlink(missing_ok=True)
+        if path in listed:  # Compose fails without it
+            path.write_text(f"{MARK}\nservices: {{}}\n")
+    # The manifest stays, like the inputs that it describes. So do the backups of this host's own edits.
+    shutil.rmtree(inputs_folder(project) / PREVIOUS_INPUTS, ignore_errors=True)
+
+
+def write_state_file(path: Path, text: str) -> None:
+    """Write a file in STATE, where the daemon and all users of Docker can read it."""
+    create_state_folder()
+    replace_atomically(path, text.encode(), 0o644)
+
+
+def create_state_folder() -> None:
+    """Create STATE, whatever the umask is."""
+    STATE.mkdir(exist_ok=True)
+    STATE.chmod(0o755)
+
+
+def _service_override_lines(
+    plan: Plan, name: str, balanced: balance.BalancingChanges | None, digest: str | None
+) -> Iterator[str]:
+    project = plan.project
+    config = plan.project.services[name]
+    remote = project.services.keys() - plan.local()
+    labels = {balance.LABEL: balanced.label.replace("$", "$$")} if balanced else {}
+    if digest:
+        labels[inputdigests.LABEL] = digest
+    if len(plan.placement.hosts(name)) > 1 and plan.networks_of(name) and config.get("volumes"):
+        labels["meshd.label.volumes"] = "per-host"  # the plan has checked them, so `status` need not warn
+    if any(
+        project.networks[key].get("external") for key in plan.networks.keys() & config.get("networks", ())
+    ):
+        # On a shared network, the name of a service that has yet to start must not lead to another project.
+        names = ":".join(sorted(project.enabled))
+        labels["meshd.label.compose.services"] = f"{names}:"[:NAMES_MAX_CHARS].rpartition(":")[0]
+    yield f"labels: {_json(labels)}"
+    if balanced:
+        yield f"ports: !override {_json(balanced.ports)}"
+    if awaited := sorted(remote.intersection(project.dependencies(name))):
+        yield f"depends_on: {{{', '.join(f'{_json(each)}: !reset null' for each in awaited)}}}"
+    if links := config.get("links"):
+        yield f"links: !override {_json([each for each in links if each.partition(':')[0] not in remote])}"
+    if plan.networks_of(name):
+        # A link's alias works only on one host, and a network alias on all.
+        linked = (link.partition(":") for each in project.services.values() for link in each.get("links", ()))
+        aliases = sorted({alias for target, _, alias in linked if target == name and alias})
+        attached = {}
+        for key, given in config["networks"].items():
+            settings = dict(given or {})
+            if aliases:
+                settings["aliases"] = [*dict.fromkeys([*settings.get("aliases", ()), *aliases])]
+            attached[f"{key}-meshd" if key in plan.networks else key] = settings
+        yield f"networks: !override {_json(attached)}"
+
+
+def _json(value: object) -> str:
+    """Write a value as JSON, which is also valid YAML."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _generated_loader_files(folder: Path) -> list[Path]:
+    paths = (folder / BASES[0], folder / OVERRIDES[0])
+    return [path for path in paths if path.is_file() and path.read_bytes().startswith(MARK.encode())]
+
+
+def is_loader_path(path: Path) -> bool:
+    """Return whether the loader is at this path, or will be."""
+    return path in _generated_loader_files(path.parent) or (path.name == OVERRIDES[0] and not path.exists())
+
+
+def _default_compose_files(folder: Path) -> list[str]:
+    bases, overrides = (
+        [
+            name
+            for name in names
+            if (folder / name).exists() and folder / name not in _generated_loader_files(folder)
+        ]
+        for names in (BASES, OVERRIDES)
+    )
+    return [bases[0], *overrides[:1]] if bases else []
+
+
+def _files_from_environment(folder: Path, env_files: tuple[str, ...]) -> list[str]:
+    """Return the files that COMPOSE_FILE lists, in the environment or in an env file."""
+    probe = (
+        '{"name": "probe", "x-files": ["${COMPOSE_FILE:-}", "${COMPOSE_PATH_SEPARATOR:-:}"], "services": {}}'
+    )
+    said = Compose(folder, ("-",), None, env_files).output("config", "--format=json", text=probe)
+    files, separator = json.loads(said)["x-files"]
+    return [each for each in files.split(separator) if each]

@@ -1,0 +1,146 @@
+"""This host's part of a placed project."""
+
+from collections.abc import Set
+from typing import NamedTuple
+
+import msgspec
+
+from meshctl.client import Client
+from meshctl.compose.model import balance
+from meshctl.compose.model.balance import BalancingChanges
+from meshctl.compose.model.data import DataMount
+from meshctl.compose.model.networks import Network
+from meshctl.compose.model.placement import Placement
+from meshctl.compose.model.project import Project, inspect
+from meshctl.compose.model.survey import Survey
+from meshctl.errors import Failed
+from meshctl.listing import Record
+from meshctl.report import warn
+
+
+class UpOptions(msgspec.Struct, frozen=True):
+    """The options of `up`."""
+
+    timeout: float = 300
+    all_hosts: bool = False
+    copied: tuple[str, ...] = ()
+    abandon: tuple[str, ...] = ()
+    recreate: tuple[str, ...] = ()
+    build: bool = False
+    pull: str | None = None
+    no_drain: bool = False
+    remove_orphans: bool = False
+
+
+class Plan(NamedTuple):
+    """A placed project, as the host ``me`` sees it."""
+
+    me: str
+    project: Project
+    placement: Placement
+    networks: dict[str, Network]  # the networks that span hosts, by key
+    stores: list[DataMount]  # the volumes and folders that belong on one host
+    before: Survey
+    # The sources of the stores that the user names in per_host, with --copied, and with --abandon.
+    per_host: Set[str] = frozenset()
+    copied: Set[str] = frozenset()
+    abandoned: Set[str] = frozenset()
+    all_hosts: bool = False  # whether `up --all` carries out all hosts' plans together
+    incoming: Set[str] = frozenset()  # the absolute paths that it copies here before anything starts
+    removes_orphans: bool = False
+
+    @property
+    def confirmed(self) -> Set[str]:
+        """The sources of the stores whose services may run on whatever their new place holds."""
+        return self.copied | self.abandoned
+
+    def confirmed_stores(self) -> list[DataMount]:
+        """Return the stores that are ``confirmed``."""
+        return [each for each in self.stores if each.source in self.confirmed]
+
+    def confirmed_services(self) -> set[str]:
+        """Return the services that mount a ``confirmed`` store."""
+        return {user for each in self.confirmed_stores() for user in each.users}
+
+    def hosts_of(self, store: DataMount) -> frozenset[str]:
+        """Return the hosts on which a store's services are placed."""
+        return frozenset().union(*map(self.placement.hosts, store.users))
+
+    def local(self) -> list[str]:
+        """Return this host's services, in all profiles."""
+        return [name for name in self.project.services if self.me in self.placement.hosts(name)]
+
+    def starting(self) -> list[str]:
+        """Return the services that will run on this host."""
+        return [name for name in self.local() if name in self.project.enabled | self.before.running(self.me)]
+
+    def leaving(self) -> list[Record]:
+        """Return this host's containers whose services are placed elsewhere."""
+        others = self.project.services.keys() - self.local()
+        return [each for each in self.before.containers(self.me) if each["service"] in others]
+
+    def orphans(self) -> list[Record]:
+        """Return this host's containers whose services the project no longer has."""
+        return [
+            each for each in self.before.containers(self.me) if each["service"] not in self.project.services
+        ]
+
+    def retiring(self) -> list[Record]:
+        """Return the containers that this host removes."""
+        return self.leaving() + (self.orphans() if self.removes_orphans else [])
+
+    def networks_of(self, service: str) -> list[Network]:
+        """Return a service's cluster networks."""
+        keys = self.project.services[service].get("networks", ())
+        return [self.networks[key] for key in keys if key in self.networks]
+
+    def wants_balancing(self, service: str) -> bool:
+        """Return whether a service should be load-balanced, provided that it has a port."""
+        replicated = len(self.placement.hosts(service)) > 1 and not self.project.is_awaited_to_complete(
+            service
+        )
+        wanted = self.placement.balance.get(service, replicated) is not False
+        labelled = balance.LABEL in self.project.services[service].get("labels", {})
+        return (wanted or labelled) and bool(self.networks_of(service))
+
+
+def plan_load_balancing(client: Client, plan: Plan) -> dict[str, BalancingChanges]:
+    """Return the labels for this host's replicated services, from the images that it has. Raises Failed."""
+    found = {}
+    project = plan.project
+    for name in plan.local():
+        config = project.services[name]
+        given = plan.placement.balance.get(name)
+        labelled = balance.LABEL in config.get("labels", {})
+        if (labelled and given is not None) or (given and not plan.networks_of(name)):
+            why = f"has the label {balance.LABEL}" if labelled else "is on no cluster network"
+            raise Failed(f"{name} {why}, so [balance] cannot apply; nothing was changed", "remove it there")
+        if labelled or not plan.wants_balancing(name):
+            continue
+        image = inspect("image", project.image(name))
+        is_open = not all((each.existing or each.request)["internal"] for each in plan.networks_of(name))
+        words = given if isinstance(given, str) else ""
+        hint = f'under [balance] in the placement, write {name} = "PORT", or {name} = false if it serves none'
+        if derived := balance.derive_balancing_changes(
+            config, image.get("Config") or {}, words, publish=is_open
+        ):
+            _check_service_label(client, plan, name, derived.label)
+            found[name] = derived
+        elif image and (given or any(name in project.dependencies(each) for each in project.services)):
+            raise Failed(f"{name} declares no port, so it cannot be balanced; nothing was changed", hint)
+        elif image:
+            warn(f"{name} declares no port, so its replicas are not balanced; {hint}")
+    return found
+
+
+def _check_service_label(client: Client, plan: Plan, name: str, label: str) -> None:
+    """Raise Failed if the daemon could not apply a service's label."""
+    others = plan.project.services.keys() - {name}  # an orphan may be this service under its former name
+    replaced = ",".join(host for host in plan.before.hosts if plan.before.running(host) - others)
+    try:
+        client.get("service-labels", name, label=label, project=plan.project.name, skip=replaced or None)
+    except Failed as error:
+        why = error.what.removesuffix("; nothing was changed")
+        what = f"{name} cannot be balanced as {label[:200]!r}: {why}"
+        hint = f"for unbalanced replicas with ports only on their hosts, write {name} = false under [balance]"
+        raise Failed(f"{what}; nothing was changed", f"{error.hint}\n{hint}".strip()) from None
