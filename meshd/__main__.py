@@ -49,9 +49,9 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--version", action="version", version=f"meshd {__version__}")
     # Internal option: runs the helper process that sends container names to the daemon
-    # (docker/namesender.py).
+    # (docker/helper/namesender.py).
     parser.add_argument("--docker-names", action="store_true", help=argparse.SUPPRESS)
-    # Internal option: updates Docker's networks to match meshd's (docker/synccommand.py).
+    # Internal option: updates Docker's networks to match meshd's (docker/helper/synccommand.py).
     parser.add_argument("--docker-sync", action="store_true", help=argparse.SUPPRESS)
     # Internal option: runs the Kubernetes watcher with the credentials in a folder (kubewatch/program.py).
     parser.add_argument("--kubernetes-watcher", type=Path, help=argparse.SUPPRESS)
@@ -75,12 +75,12 @@ def main(argv: list[str] | None = None) -> int:
             helper.main(settings, Path(options.config))
             return 0
         if options.docker_names:
-            from meshd.runtimes.docker import namesender  # avoids importing the whole daemon
+            from meshd.runtimes.docker.helper import namesender  # avoids importing the whole daemon
 
             namesender.main(settings.docker.socket)
             return 0
         if options.docker_sync:
-            from meshd.runtimes.docker import synccommand
+            from meshd.runtimes.docker.helper import synccommand
 
             synccommand.main(settings)
         # Pause garbage collection, which took a sixth of start-up although there is little garbage. The

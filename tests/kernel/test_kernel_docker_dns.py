@@ -12,9 +12,9 @@ import trio
 from meshd.features.dns import message, proxy, standby
 from meshd.features.dns.shares import FairSlotPool
 from meshd.features.dns.snapshot import ContainerView, NameSnapshot, NetworkNames
-from meshd.runtimes.docker import dnshelper, intercept
-from meshd.runtimes.docker.dnshelper import DnsHelper
-from meshd.runtimes.docker.helperlink import HelperError, HelperLink
+from meshd.runtimes.docker.helper import dnshelper, intercept
+from meshd.runtimes.docker.helper.dnshelper import DnsHelper
+from meshd.runtimes.docker.helper.helperlink import HelperError, HelperLink
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, FIRST
 

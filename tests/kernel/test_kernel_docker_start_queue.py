@@ -7,8 +7,8 @@ import msgspec
 import pytest
 import trio
 
-from meshd.runtimes.docker import fanotify, start_queue, starts
-from meshd.runtimes.docker.fanotify import FileOpenInterceptor
+from meshd.runtimes.docker.helper import fanotify, start_queue, starts
+from meshd.runtimes.docker.helper.fanotify import FileOpenInterceptor
 from tests.privileges import require_namespaces
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET

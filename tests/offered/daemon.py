@@ -21,8 +21,8 @@ from meshd.core.state.networks import docker, request
 from meshd.features.endpoints.request import Netns
 from meshd.runtimes.cni import config as cniconfig
 from meshd.runtimes.cni import result as cniresult
-from meshd.runtimes.docker import driver as cnmdriver
-from meshd.runtimes.docker import plugin
+from meshd.runtimes.docker.cnm import driver as cnmdriver
+from meshd.runtimes.docker.cnm import plugin
 from meshd.system.http import errors
 from tests.offered import lists
 from tests.support import preload

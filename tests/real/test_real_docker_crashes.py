@@ -10,7 +10,7 @@ import pytest
 from realdocker import IMAGE
 
 from meshctl.lab.host import wait_for
-from meshd.runtimes.docker.exits import STARTUP_S
+from meshd.runtimes.docker.helper.exits import STARTUP_S
 from tests.lab.labtools import released_package
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -20,7 +20,7 @@ from realdocker import IMAGE, Engine
 
 from meshctl.lab.host import wait_for
 from meshctl.namespaces.netns import call_in_namespace
-from meshd.runtimes.docker.intercept import ALIVE_S
+from meshd.runtimes.docker.helper.intercept import ALIVE_S
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, FIRST6
 from tests.support.getaddrinfo import C_SOURCE

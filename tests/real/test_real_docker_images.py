@@ -6,7 +6,7 @@ import pytest
 from realdocker import IMAGE, Engine
 
 from meshctl.lab.host import SETTLE_S, wait_for
-from meshd.runtimes.docker.labelstore import FOLDER
+from meshd.runtimes.docker.containers.labelstore import FOLDER
 
 pytestmark = pytest.mark.long
 

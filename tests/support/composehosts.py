@@ -31,8 +31,9 @@ from meshd.errors import MeshdError
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.model import UNKNOWN_NETNS
-from meshd.runtimes.docker import dnsproxies, engine, projects
-from meshd.runtimes.docker.sandboxes import ContainerDnsInfo
+from meshd.runtimes.docker.dns import dnsproxies
+from meshd.runtimes.docker.helper import engine, projects
+from meshd.runtimes.docker.helper.sandboxes import ContainerDnsInfo
 from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.errors import error_response
 from meshd.system.http.exchange import Request

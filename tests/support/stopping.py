@@ -12,7 +12,7 @@ from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import RequestingContainer
 from meshd.model import ContainerRef, text_ip
-from meshd.runtimes.docker.starts import StartingContainerFinder
+from meshd.runtimes.docker.helper.starts import StartingContainerFinder
 from tests.support.attaching import ask
 from tests.support.world import World, attach
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of

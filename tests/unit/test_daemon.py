@@ -29,7 +29,7 @@ from meshd.features.hosts.seeds import Seeds
 from meshd.model import Attachment, Bridge, DockerNetwork, Item, Kind, Version
 from meshd.runtimes.cni.server import LazyCniHandler
 from meshd.runtimes.docker import binding
-from meshd.runtimes.docker.containernames import ContainerNameSync
+from meshd.runtimes.docker.containers.containernames import ContainerNameSync
 from meshd.startup import DaemonComponents
 from meshd.system.agent import notify
 from meshd.system.agent.diskwriter import DiskWriter

@@ -10,7 +10,7 @@ import pytest
 from meshd import __version__, daemon
 from meshd.__main__ import main
 from meshd.errors import ConfigError, Expelled, StateError
-from meshd.runtimes.docker import namesender
+from meshd.runtimes.docker.helper import namesender
 from meshd.system.process import codecopy
 from meshd.system.storage import files
 from tests.unit.steps import raising

@@ -157,7 +157,7 @@ def test_the_daemon_runs_no_program_but_nft_and_its_own_helpers() -> None:
         "meshd/features/acceleration/helper.py",
         "meshd/features/acceleration/request.py",
         "meshd/runtimes/docker/networksync.py",
-        "meshd/runtimes/docker/synccommand.py",
+        "meshd/runtimes/docker/helper/synccommand.py",
     }
 
 

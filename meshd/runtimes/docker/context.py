@@ -4,9 +4,9 @@ from dataclasses import dataclass
 
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
-from meshd.runtimes.docker.containernames import ContainerNameSync
-from meshd.runtimes.docker.dnsproxies import DnsProxies
-from meshd.runtimes.docker.requesters import RequesterIdentifier
+from meshd.runtimes.docker.containers.containernames import ContainerNameSync
+from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
+from meshd.runtimes.docker.dns.dnsproxies import DnsProxies
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 

@@ -26,10 +26,10 @@ from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 if TYPE_CHECKING:
+    from meshd.runtimes.docker.compose.secondcopies import SecondCopyGuard
+    from meshd.runtimes.docker.containers.crashalarms import CrashAlarms
     from meshd.runtimes.docker.context import DockerContext
-    from meshd.runtimes.docker.crashalarms import CrashAlarms
-    from meshd.runtimes.docker.helperlink import HelperLink
-    from meshd.runtimes.docker.secondcopies import SecondCopyGuard
+    from meshd.runtimes.docker.helper.helperlink import HelperLink
 
 
 @on_demand
@@ -41,14 +41,14 @@ async def _load_routes() -> Sequence[Route]:
 
 @on_demand
 async def _compose_routes() -> Sequence[Route]:
-    from meshd.runtimes.docker import datalocations, projectsurvey
+    from meshd.runtimes.docker.compose import datalocations, projectsurvey
 
     return (*projectsurvey.ROUTES, *datalocations.ROUTES)
 
 
 @on_demand
 async def _crash_routes() -> Sequence[Route]:
-    from meshd.runtimes.docker.crashalarms import ROUTES
+    from meshd.runtimes.docker.containers.crashalarms import ROUTES
 
     return ROUTES
 
@@ -103,12 +103,12 @@ class DockerFeature(Feature):
         )
 
     def _build_crash_alarms(self) -> "CrashAlarms":
-        from meshd.runtimes.docker.crashalarms import CrashAlarms
+        from meshd.runtimes.docker.containers.crashalarms import CrashAlarms
 
         return CrashAlarms(self.cluster)
 
     def _build_second_copy_guard(self) -> "SecondCopyGuard":
-        from meshd.runtimes.docker.secondcopies import SecondCopyGuard
+        from meshd.runtimes.docker.compose.secondcopies import SecondCopyGuard
 
         return SecondCopyGuard(
             self.cluster,
@@ -120,7 +120,7 @@ class DockerFeature(Feature):
     @on_demand
     async def load(self) -> "DockerContext":
         """Return the drivers' context. The first call creates it."""
-        from meshd.runtimes.docker.containernames import ContainerNameSync
+        from meshd.runtimes.docker.containers.containernames import ContainerNameSync
         from meshd.runtimes.docker.context import DockerContext
 
         if self.ctx is None:
@@ -176,7 +176,7 @@ class DockerFeature(Feature):
 
     @on_demand
     async def _compose_handlers(self) -> list[Handler]:
-        from meshd.runtimes.docker.projectsurvey import SURVEY, describe_local_project
+        from meshd.runtimes.docker.compose.projectsurvey import SURVEY, describe_local_project
 
         return [SURVEY.make_handler(partial(describe_local_project, self.cluster, self._start_helper))]
 
@@ -193,7 +193,7 @@ class DockerFeature(Feature):
 
     @on_demand
     async def _dismiss_handlers(self) -> list[Handler]:
-        from meshd.runtimes.docker.crashalarms import DISMISS
+        from meshd.runtimes.docker.containers.crashalarms import DISMISS
 
         crashes = (await self.load()).container_names.crashes
         return [DISMISS.make_handler(lambda _: crashes.dismiss())]
@@ -223,7 +223,7 @@ class DockerFeature(Feature):
 
     @on_demand
     async def _update_split_projects_alarm(self) -> None:
-        from meshd.runtimes.docker import splitprojects
+        from meshd.runtimes.docker.compose import splitprojects
 
         self.cluster.alarms.update(splitprojects.ALARM, splitprojects.split_project_alarm(self.cluster))
 

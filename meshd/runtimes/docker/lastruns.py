@@ -20,7 +20,7 @@ from meshd.features.diagnose.stopped import (
 )
 from meshd.model import FormerAddress, text_ip
 from meshd.runtimes.docker import binding
-from meshd.runtimes.docker.datadir import LOST_EXIT_CODE, SavedContainerConfig, unix_time
+from meshd.runtimes.docker.helper.datadir import LOST_EXIT_CODE, SavedContainerConfig, unix_time
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables

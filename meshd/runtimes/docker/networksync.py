@@ -15,7 +15,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import docker_host_options
 from meshd.core.state.store import Change
 from meshd.errors import MeshdError
-from meshd.runtimes.docker import synccommand
+from meshd.runtimes.docker.helper import synccommand
 from meshd.system.agent import units
 from meshd.system.agent.cluster import Cluster
 

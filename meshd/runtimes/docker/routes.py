@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 
 from meshd.features.dns.server import Resolver
-from meshd.runtimes.docker import dnswarning
-from meshd.runtimes.docker.containernames import SOCKET
+from meshd.runtimes.docker.containers.containernames import SOCKET
+from meshd.runtimes.docker.dns import dnswarning
 from meshd.system.agent.cluster import Cluster
 from meshd.system.http.route import RequestContext, Route
 

@@ -10,8 +10,8 @@ import structlog
 import trio
 
 from meshd.errors import MeshdError
+from meshd.runtimes.docker.cnm.responses import response_for_error
 from meshd.runtimes.docker.feature import DockerFeature
-from meshd.runtimes.docker.responses import response_for_error
 from meshd.system.agent.watchdog import Heartbeat
 from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.exchange import Request, Response
@@ -20,7 +20,7 @@ from meshd.system.http.server import ApiServer, Server
 from meshd.system.process.ondemand import on_demand
 
 if TYPE_CHECKING:
-    from meshd.runtimes.docker.plugin import CnmApi
+    from meshd.runtimes.docker.cnm.plugin import CnmApi
 
 log = structlog.get_logger("meshd.api")
 
@@ -81,7 +81,7 @@ class DockerServer:
 
     @on_demand
     async def _handle_request(self, request: Request) -> Response:
-        from meshd.runtimes.docker.plugin import CnmApi
+        from meshd.runtimes.docker.cnm.plugin import CnmApi
 
         ctx = await self._docker.load()
         self._api = self._api or CnmApi(ctx, self._access)

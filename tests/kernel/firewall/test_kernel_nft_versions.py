@@ -24,7 +24,7 @@ from meshd.features.relays.rules import RelayRules
 from meshd.features.services.balancing import rules
 from meshd.features.services.ports import hostaccess
 from meshd.features.services.ports.rules import Tables
-from meshd.runtimes.docker import intercept
+from meshd.runtimes.docker.helper import intercept
 from meshd.runtimes.kubernetes.tables import PodPolicyNftTables
 from meshd.system.kernel.firewall import nftelements, nftsocket, nfttool, packetwatch, probe_matches
 from meshd.system.kernel.firewall.nft import UNKNOWN, NftTableManager

@@ -11,7 +11,7 @@ from meshd.features.hosts import queries
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import UNKNOWN_NETNS
-from meshd.runtimes.docker.engine import ContainerFacts
+from meshd.runtimes.docker.helper.engine import ContainerFacts
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 from tests.unit.features.diagnose.asking import Tcp, trace

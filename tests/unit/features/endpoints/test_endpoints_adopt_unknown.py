@@ -19,9 +19,10 @@ from meshd.features.endpoints.records import next_record_version
 from meshd.features.networks import networks
 from meshd.features.networks.update import NetworkUpdate
 from meshd.model import Item, Kind, Removed, Version, text_ip, text_mac
-from meshd.runtimes.docker import binding, ipam
-from meshd.runtimes.docker import driver as docker_driver
-from meshd.runtimes.docker.protocol import EndpointIdRequest, ReleaseAddress
+from meshd.runtimes.docker import binding
+from meshd.runtimes.docker.cnm import driver as docker_driver
+from meshd.runtimes.docker.cnm import ipam
+from meshd.runtimes.docker.cnm.protocol import EndpointIdRequest, ReleaseAddress
 from tests.support.lost_records import BLUE, THERE, host, in_sync, lose_endpoint, lose_network
 from tests.support.operations import ensure_network, update_network
 from tests.support.server import PEER

@@ -8,7 +8,7 @@ import pytest
 from meshctl.compose.files import inputdigests
 from meshctl.compose.model.survey import Survey
 from meshctl.compose.ps import differing_aspects
-from meshd.runtimes.docker import engine
+from meshd.runtimes.docker.helper import engine
 from tests.support.api_site import Site
 
 

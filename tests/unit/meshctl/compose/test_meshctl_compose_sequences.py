@@ -21,8 +21,9 @@ from meshd.core.state.compose import DataLocations
 from meshd.features.dns.zone import Zone
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Version
-from meshd.runtimes.docker import datalocations, shortnames
-from meshd.runtimes.docker.secondcopies import SecondCopyGuard
+from meshd.runtimes.docker.compose import datalocations
+from meshd.runtimes.docker.compose.secondcopies import SecondCopyGuard
+from meshd.runtimes.docker.dns import shortnames
 from tests.support.composehosts import NETWORK, Fleet
 
 pytestmark = pytest.mark.slow

@@ -4,7 +4,7 @@ import hashlib
 import json
 import time
 
-from meshd.runtimes.docker.datadir import ContainerFiles, DockerdInfo
+from meshd.runtimes.docker.helper.datadir import ContainerFiles, DockerdInfo
 from tests.unit.runtimes.docker.dockerd import NET
 
 

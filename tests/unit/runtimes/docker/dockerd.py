@@ -7,7 +7,7 @@ import trio.testing
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.networks import networks
 from meshd.model import text_ip
-from meshd.runtimes.docker.plugin import CnmApi
+from meshd.runtimes.docker.cnm.plugin import CnmApi
 from meshd.system.http.credentials import AccessPolicy, PeerCredentials
 from meshd.system.http.exchange import Request
 from tests.support.api_site import Log

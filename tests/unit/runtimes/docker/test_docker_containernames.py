@@ -21,9 +21,10 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.model import UNKNOWN_NETNS
-from meshd.runtimes.docker import containernames, namesender, sandboxes
-from meshd.runtimes.docker.containernames import ContainerNameSync
-from meshd.runtimes.docker.engine import BODY_MAX_BYTES
+from meshd.runtimes.docker.containers import containernames
+from meshd.runtimes.docker.containers.containernames import ContainerNameSync
+from meshd.runtimes.docker.helper import namesender, sandboxes
+from meshd.runtimes.docker.helper.engine import BODY_MAX_BYTES
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 

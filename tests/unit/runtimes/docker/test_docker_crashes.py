@@ -10,9 +10,15 @@ from msgspec.structs import replace
 from meshd.features.services import manage
 from meshd.features.services.model.records import SettingsSource
 from meshd.features.services.model.spec import ServiceRequest
-from meshd.runtimes.docker.crashalarms import CrashAlarms
-from meshd.runtimes.docker.crashes import Circumstances, CrashWatcher, judge
-from meshd.runtimes.docker.exits import ContainerExit, ExitTracker, SavedRun, SavedRuns, read_saved_runs
+from meshd.runtimes.docker.containers.crashalarms import CrashAlarms
+from meshd.runtimes.docker.containers.crashes import Circumstances, CrashWatcher, judge
+from meshd.runtimes.docker.helper.exits import (
+    ContainerExit,
+    ExitTracker,
+    SavedRun,
+    SavedRuns,
+    read_saved_runs,
+)
 from tests.support.attaching import made
 from tests.support.world import World
 from tests.unit.runtimes.docker.datadirs import DataDir

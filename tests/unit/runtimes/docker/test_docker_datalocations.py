@@ -9,7 +9,7 @@ from meshd.errors import Conflict
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.model import RecordedMount
-from meshd.runtimes.docker import datalocations
+from meshd.runtimes.docker.compose import datalocations
 from meshd.system.http.route import RequestContext
 from tests.support.api_site import Site
 from tests.support.cluster import BOOT

@@ -11,8 +11,8 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.services.compose.declared import NOT_APPLIED
 from meshd.features.services.model import labelspec
 from meshd.model import UNKNOWN_NETNS, text_mac
-from meshd.runtimes.docker.describe import BAD_LABEL, EndpointMetadataWriter
-from meshd.runtimes.docker.engine import ContainerFacts
+from meshd.runtimes.docker.containers.describe import BAD_LABEL, EndpointMetadataWriter
+from meshd.runtimes.docker.helper.engine import ContainerFacts
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 

@@ -22,9 +22,9 @@ from meshd.features.networks import networks
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import UNKNOWN_NETNS
-from meshd.runtimes.docker import dnsproxies
-from meshd.runtimes.docker.engine import ContainerFacts
-from meshd.runtimes.docker.sandboxes import ContainerDnsInfo
+from meshd.runtimes.docker.dns import dnsproxies
+from meshd.runtimes.docker.helper.engine import ContainerFacts
+from meshd.runtimes.docker.helper.sandboxes import ContainerDnsInfo
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 

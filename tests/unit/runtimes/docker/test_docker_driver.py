@@ -20,10 +20,10 @@ from meshd.features.networks import networks
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
 from meshd.model import Kind, text_ip
-from meshd.runtimes.docker import plugin
 from meshd.runtimes.docker.binding import reserve_all_aux_addresses
-from meshd.runtimes.docker.plugin import METHODS
-from meshd.runtimes.docker.ports import PORTS
+from meshd.runtimes.docker.cnm import plugin
+from meshd.runtimes.docker.cnm.plugin import METHODS
+from meshd.runtimes.docker.cnm.ports import PORTS
 from meshd.system.http.credentials import PeerCredentials
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.lan import OTHERS

@@ -9,8 +9,8 @@ import trio
 import trio.testing
 
 from meshd.core.state import compose
-from meshd.runtimes.docker import engine, namesender
-from meshd.runtimes.docker.engine import ContainerFacts, EngineResponseError
+from meshd.runtimes.docker.helper import engine, namesender
+from meshd.runtimes.docker.helper.engine import ContainerFacts, EngineResponseError
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
 ALL = "/containers/json?all=true"

@@ -7,8 +7,9 @@ import pytest
 import trio
 
 from meshd.model import Network
-from meshd.runtimes.docker import containerlabels, engine, joining
-from meshd.runtimes.docker.engine import ContainerFacts
+from meshd.runtimes.docker.containers import containerlabels
+from meshd.runtimes.docker.helper import engine, joining
+from meshd.runtimes.docker.helper.engine import ContainerFacts
 
 CONTAINER, NETWORK = "c" * 64, "a" * 64
 

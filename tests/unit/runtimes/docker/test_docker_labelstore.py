@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshd.runtimes.docker.engine import ContainerFacts
-from meshd.runtimes.docker.labelstore import FOLDER, LabelStore
+from meshd.runtimes.docker.containers.labelstore import FOLDER, LabelStore
+from meshd.runtimes.docker.helper.engine import ContainerFacts
 
 WEB, DB = "a" * 64, "b" * 64
 LABELS = {"meshd.label.app": "web"}

@@ -6,8 +6,9 @@ from msgspec.structs import replace
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
-from meshd.runtimes.docker import binding, driver
-from meshd.runtimes.docker.protocol import CreateEndpoint, EndpointIdRequest, InterfaceAddresses
+from meshd.runtimes.docker import binding
+from meshd.runtimes.docker.cnm import driver
+from meshd.runtimes.docker.cnm.protocol import CreateEndpoint, EndpointIdRequest, InterfaceAddresses
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 

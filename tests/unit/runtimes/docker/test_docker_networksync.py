@@ -10,7 +10,8 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import ConfigError
 from meshd.features.networks import networks
 from meshd.model import Rank
-from meshd.runtimes.docker import networksync, synccommand
+from meshd.runtimes.docker import networksync
+from meshd.runtimes.docker.helper import synccommand
 from tests.support.world import World
 
 DONE = b'{"removed": [], "created": []}\n'

@@ -11,7 +11,7 @@ from meshd.features.endpoints import amend
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.removal import remove_network
 from meshd.model import ContainerRef, Kind
-from meshd.runtimes.docker import plugin
+from meshd.runtimes.docker.cnm import plugin
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach, free_counts
 from tests.unit.runtimes.docker.dockerd import EP, EP2, EP3, NET, NET2, Engine, blue, site

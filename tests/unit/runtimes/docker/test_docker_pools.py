@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from meshd.errors import Conflict
 from meshd.model import text_ip
-from meshd.runtimes.docker.plugin import PoolRequestLoopDetector
-from meshd.runtimes.docker.protocol import RequestPool, RequestPoolResponse
+from meshd.runtimes.docker.cnm.plugin import PoolRequestLoopDetector
+from meshd.runtimes.docker.cnm.protocol import RequestPool, RequestPoolResponse
 from tests.support.world import World
 from tests.unit.runtimes.docker.dockerd import EP, EP2, GATEWAY, NET, NET2, Engine, blue, site
 

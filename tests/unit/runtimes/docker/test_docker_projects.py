@@ -15,8 +15,9 @@ from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts import queries
 from meshd.features.networks.networks import create_network
 from meshd.model import Rank
-from meshd.runtimes.docker import engine, helperlink, projects, projectsurvey, splitprojects
-from meshd.runtimes.docker.dnshelper import DnsHelper
+from meshd.runtimes.docker.compose import projectsurvey, splitprojects
+from meshd.runtimes.docker.helper import engine, helperlink, projects
+from meshd.runtimes.docker.helper.dnshelper import DnsHelper
 from meshd.system.http.credentials import PeerCredentials
 from tests.support.api_site import GROUP, Site
 from tests.support.cluster import BOOT

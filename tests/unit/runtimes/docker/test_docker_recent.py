@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker.cnm import protocol as cnm
 from tests.unit.runtimes.docker.dockerd import EP, EP2, NET, NET2, blue, site
 
 

@@ -11,10 +11,10 @@ from meshd.core.state import compose
 from meshd.features.addresses import changed
 from meshd.features.endpoints.detach import detach_vanished_endpoints
 from meshd.model import text_ip
-from meshd.runtimes.docker.engine import ContainerFacts
-from meshd.runtimes.docker.helperlink import HelperError
-from meshd.runtimes.docker.requesters import RequesterIdentifier
-from meshd.runtimes.docker.starts import StartingContainerFinder
+from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
+from meshd.runtimes.docker.helper.engine import ContainerFacts
+from meshd.runtimes.docker.helper.helperlink import HelperError
+from meshd.runtimes.docker.helper.starts import StartingContainerFinder
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET, NET2, blue, site
 

@@ -8,9 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshd.runtimes.docker import dnswarning, engine, sandboxes
-from meshd.runtimes.docker.dnswarning import FailingContainer
-from meshd.runtimes.docker.sandboxes import ContainerDnsInfo, ContainerNameIndex
+from meshd.runtimes.docker.dns import dnswarning
+from meshd.runtimes.docker.dns.dnswarning import FailingContainer
+from meshd.runtimes.docker.helper import engine, sandboxes
+from meshd.runtimes.docker.helper.sandboxes import ContainerDnsInfo, ContainerNameIndex
 
 MESHD, SITE, IP = "169.254.53.53", "192.0.2.53", bytes([10, 1, 0, 2])
 

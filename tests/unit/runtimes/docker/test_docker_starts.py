@@ -7,8 +7,8 @@ import msgspec
 import pytest
 import trio
 
-from meshd.runtimes.docker import datadir, starts
-from meshd.runtimes.docker.starts import ContainerStartQuery
+from meshd.runtimes.docker.helper import datadir, starts
+from meshd.runtimes.docker.helper.starts import ContainerStartQuery
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET
 

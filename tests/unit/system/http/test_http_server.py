@@ -16,8 +16,8 @@ import trio
 
 from meshd import config
 from meshd.errors import Conflict
-from meshd.runtimes.docker import plugin
-from meshd.runtimes.docker.responses import PLUGIN_JSON
+from meshd.runtimes.docker.cnm import plugin
+from meshd.runtimes.docker.cnm.responses import PLUGIN_JSON
 from meshd.system.http import server as http_server
 from meshd.system.http.connection import WRITE_S
 from meshd.system.http.credentials import PeerCredentials, read_peer_credentials

@@ -23,8 +23,8 @@ from meshd.features.services.compose.volumes import SPLIT_DATA
 from meshd.features.services.model.records import SettingsSource
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import UNKNOWN_NETNS
-from meshd.runtimes.docker.describe import EndpointMetadataWriter
-from meshd.runtimes.docker.engine import ContainerFacts
+from meshd.runtimes.docker.containers.describe import EndpointMetadataWriter
+from meshd.runtimes.docker.helper.engine import ContainerFacts
 from meshd.system.kernel.host.lanaddresses import Survey
 from tests.support.applying import apply, export
 from tests.support.attaching import ask, made

@@ -15,11 +15,11 @@ from meshd.core.swim.members import State
 from meshd.errors import BadRequest, Forbidden, StateError, Unavailable
 from meshd.features.hosts import queries
 from meshd.model import HostId, text_mac
-from meshd.runtimes.docker import engine, projects
-from meshd.runtimes.docker.datalocations import ComposeData, list_locations
-from meshd.runtimes.docker.folders import FolderDigest
-from meshd.runtimes.docker.helperlink import HelperError, HelperLink
-from meshd.runtimes.docker.projects import ComposeContainer, ProjectInventory, ProjectQuery
+from meshd.runtimes.docker.compose.datalocations import ComposeData, list_locations
+from meshd.runtimes.docker.helper import engine, projects
+from meshd.runtimes.docker.helper.folders import FolderDigest
+from meshd.runtimes.docker.helper.helperlink import HelperError, HelperLink
+from meshd.runtimes.docker.helper.projects import ComposeContainer, ProjectInventory, ProjectQuery
 from meshd.system.agent import query
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables

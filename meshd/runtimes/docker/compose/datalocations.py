@@ -12,7 +12,7 @@ import msgspec
 from meshd.core.state.edits import TIME_MAX_MS
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, DataLocation, Item, Kind, RecordedMount, Short, Version
-from meshd.runtimes.docker.projects import ProjectName
+from meshd.runtimes.docker.helper.projects import ProjectName
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.http.body import convert_to_type

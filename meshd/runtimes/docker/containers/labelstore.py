@@ -13,8 +13,8 @@ import structlog
 import trio
 
 from meshd.errors import StateError
-from meshd.runtimes.docker.datadir import CONTAINER_ID
-from meshd.runtimes.docker.engine import ContainerFacts
+from meshd.runtimes.docker.helper.datadir import CONTAINER_ID
+from meshd.runtimes.docker.helper.engine import ContainerFacts
 from meshd.system.storage import files
 
 log = structlog.get_logger("meshd.docker")

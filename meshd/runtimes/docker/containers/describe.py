@@ -17,9 +17,9 @@ from meshd.features.services.compose import volumes
 from meshd.features.services.model import labelspec
 from meshd.features.services.model.table import declared_name
 from meshd.model import Endpoint, EndpointId, text_first, text_mac
-from meshd.runtimes.docker import containerlabels
-from meshd.runtimes.docker.containerlabels import LabelProblem, format_label
-from meshd.runtimes.docker.engine import ALIASES_MAX, ContainerFacts
+from meshd.runtimes.docker.containers import containerlabels
+from meshd.runtimes.docker.containers.containerlabels import LabelProblem, format_label
+from meshd.runtimes.docker.helper.engine import ALIASES_MAX, ContainerFacts
 from meshd.runtimes.docker.ownership import may_be_dockers
 from meshd.system.agent.cluster import Cluster
 

@@ -11,7 +11,7 @@ from meshd.features.feeds import prometheus
 from meshd.features.services.model import labelspec
 from meshd.features.services.model.labelspec import Declaration
 from meshd.model import EndpointId, Network
-from meshd.runtimes.docker.engine import COMPOSE_LABELS, FOR_MESHD, LABEL_MAX_CHARS, ContainerFacts
+from meshd.runtimes.docker.helper.engine import COMPOSE_LABELS, FOR_MESHD, LABEL_MAX_CHARS, ContainerFacts
 
 CORRECT = "correct the label and recreate the container"
 CONNECT = "connect the container to a meshd network, or label the container whose network it shares instead"

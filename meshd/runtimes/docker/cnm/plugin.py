@@ -14,10 +14,11 @@ import trio
 from meshd import shell
 from meshd.errors import Conflict, Forbidden, MeshdError
 from meshd.features.endpoints.reclaim import reclaim_and_retry
-from meshd.runtimes.docker import binding, driver, ipam, ports
-from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker import binding
+from meshd.runtimes.docker.cnm import driver, ipam, ports
+from meshd.runtimes.docker.cnm import protocol as cnm
+from meshd.runtimes.docker.cnm.responses import build_plugin_response, error_text_response, response_for_error
 from meshd.runtimes.docker.context import DockerContext
-from meshd.runtimes.docker.responses import build_plugin_response, error_text_response, response_for_error
 from meshd.system.http.body import decode
 from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.exchange import Request, Response, write_audit_entry

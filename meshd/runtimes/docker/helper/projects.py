@@ -14,8 +14,8 @@ import msgspec
 import trio
 
 from meshd.core.state import compose
-from meshd.runtimes.docker import engine
-from meshd.runtimes.docker.folders import FolderDigest, describe_folders
+from meshd.runtimes.docker.helper import engine
+from meshd.runtimes.docker.helper.folders import FolderDigest, describe_folders
 
 WORKING_DIR = "com.docker.compose.project.working_dir"
 INPUTS = "meshctl.compose.inputs"  # `meshctl compose` sets it to a digest of the mounted configs and secrets

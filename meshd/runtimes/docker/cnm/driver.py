@@ -36,11 +36,11 @@ from meshd.features.endpoints.request import AttachRequest, RequestingContainer,
 from meshd.features.networks import networks
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.runtimes.docker import binding as docker
-from meshd.runtimes.docker import protocol as cnm
-from meshd.runtimes.docker import splitprojects
+from meshd.runtimes.docker.cnm import protocol as cnm
+from meshd.runtimes.docker.compose import splitprojects
 from meshd.runtimes.docker.context import DockerContext
-from meshd.runtimes.docker.dnsproxies import SANDBOX_PREFIX
-from meshd.runtimes.docker.exits import STARTUP_S
+from meshd.runtimes.docker.dns.dnsproxies import SANDBOX_PREFIX
+from meshd.runtimes.docker.helper.exits import STARTUP_S
 from meshd.system.agent.tables import Tables
 from meshd.system.http.body import convert_to_type, decode
 

@@ -34,15 +34,16 @@ from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.services.balancing.replyroutes import ReplyRoutes
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, Kind
-from meshd.runtimes.docker import containerlabels, engine, helperlink
-from meshd.runtimes.docker.crashes import CrashWatcher
-from meshd.runtimes.docker.describe import EndpointMetadataWriter
-from meshd.runtimes.docker.dnsproxies import DnsProxies
-from meshd.runtimes.docker.engine import ContainerFacts
-from meshd.runtimes.docker.helperlink import HelperLink
-from meshd.runtimes.docker.labelstore import LabelStore
+from meshd.runtimes.docker.containers import containerlabels
+from meshd.runtimes.docker.containers.crashes import CrashWatcher
+from meshd.runtimes.docker.containers.describe import EndpointMetadataWriter
+from meshd.runtimes.docker.containers.labelstore import LabelStore
+from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
+from meshd.runtimes.docker.dns.dnsproxies import DnsProxies
+from meshd.runtimes.docker.helper import engine, helperlink
+from meshd.runtimes.docker.helper.engine import ContainerFacts
+from meshd.runtimes.docker.helper.helperlink import HelperLink
 from meshd.runtimes.docker.ownership import OWNER, may_be_dockers
-from meshd.runtimes.docker.requesters import RequesterIdentifier
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 

@@ -21,7 +21,7 @@ import trio
 from meshd.config import API_READ_BYTES
 from meshd.core.state import compose
 from meshd.core.state.readiness import Health
-from meshd.runtimes.docker.exits import ContainerExit, ExitTracker
+from meshd.runtimes.docker.helper.exits import ContainerExit, ExitTracker
 from meshd.system.agent import units
 
 log = structlog.get_logger("meshd.docker")

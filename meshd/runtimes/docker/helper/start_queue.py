@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable
 import structlog
 import trio
 
-from meshd.runtimes.docker.datadir import ContainerFiles, DockerdInfo
-from meshd.runtimes.docker.fanotify import FileOpenInterceptor
+from meshd.runtimes.docker.helper.datadir import ContainerFiles, DockerdInfo
+from meshd.runtimes.docker.helper.fanotify import FileOpenInterceptor
 
 log = structlog.get_logger("meshd.docker")
 

@@ -39,9 +39,9 @@ from meshd.core.plan.source_routing import Way
 from meshd.errors import KernelError
 from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.standby import StandbyDnsServer
-from meshd.runtimes.docker import engine, helperlink, joining, projects, sandboxes, starts
-from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, Reply, Request
-from meshd.runtimes.docker.intercept import (
+from meshd.runtimes.docker.helper import engine, helperlink, joining, projects, sandboxes, starts
+from meshd.runtimes.docker.helper.helperlink import Described, EngineState, HelperError, Reply, Request
+from meshd.runtimes.docker.helper.intercept import (
     DnsInterception,
     listening_addresses_in_namespace,
     namespace_inode,

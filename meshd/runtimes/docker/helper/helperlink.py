@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 import trio
 
-from meshd.runtimes.docker.sandboxes import ContainerDnsInfo
+from meshd.runtimes.docker.helper.sandboxes import ContainerDnsInfo
 
 MESSAGE_MAX_BYTES = 1 << 17
 PART_CHARS = MESSAGE_MAX_BYTES // 8  # JSON needs at most six bytes for a character

@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from meshd.core.state.indexed import discard_nested
-from meshd.runtimes.docker import engine
+from meshd.runtimes.docker.helper import engine
 
 FILTERS = '{"type":["network","container"],"event":["start","die","connect","disconnect","rename"]}'
 RETRY_S = 2.0

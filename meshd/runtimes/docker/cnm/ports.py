@@ -14,9 +14,9 @@ from meshd.errors import BadRequest
 from meshd.features.endpoints import amend, publish
 from meshd.model import EndpointId
 from meshd.runtimes.docker import binding as docker
-from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker.cnm import protocol as cnm
+from meshd.runtimes.docker.cnm.driver import require_endpoint_id
 from meshd.runtimes.docker.context import DockerContext
-from meshd.runtimes.docker.driver import require_endpoint_id
 from meshd.system.agent.tables import Tables
 from meshd.system.http.body import convert_to_type
 

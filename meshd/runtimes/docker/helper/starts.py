@@ -13,9 +13,9 @@ from urllib.parse import quote
 import msgspec
 import trio
 
-from meshd.runtimes.docker import engine, exits
-from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, DockerdInfo
-from meshd.runtimes.docker.start_queue import ContainerStartQueue
+from meshd.runtimes.docker.helper import engine, exits
+from meshd.runtimes.docker.helper.datadir import CONTAINER_ID, ContainerFiles, DockerdInfo
+from meshd.runtimes.docker.helper.start_queue import ContainerStartQueue
 
 T = TypeVar("T")
 

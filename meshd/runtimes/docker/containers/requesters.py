@@ -23,14 +23,15 @@ from meshd.features.endpoints.detach import detach_vanished_endpoints
 from meshd.features.endpoints.reclaim import endpoints_of_dead_containers
 from meshd.features.endpoints.request import RequestingContainer
 from meshd.model import ContainerRef, EndpointId, FormerAddress, NetworkId
-from meshd.runtimes.docker import binding, engine, joining, starts
-from meshd.runtimes.docker.datadir import DockerdInfo, SavedContainerConfig
-from meshd.runtimes.docker.dnsproxies import JOIN_S, START_S, DnsProxies
-from meshd.runtimes.docker.engine import ContainerFacts
-from meshd.runtimes.docker.exits import SavedRuns
-from meshd.runtimes.docker.helperlink import HelperError, HelperLink, Verb
+from meshd.runtimes.docker import binding
+from meshd.runtimes.docker.dns.dnsproxies import JOIN_S, START_S, DnsProxies
+from meshd.runtimes.docker.helper import engine, joining, starts
+from meshd.runtimes.docker.helper.datadir import DockerdInfo, SavedContainerConfig
+from meshd.runtimes.docker.helper.engine import ContainerFacts
+from meshd.runtimes.docker.helper.exits import SavedRuns
+from meshd.runtimes.docker.helper.helperlink import HelperError, HelperLink, Verb
+from meshd.runtimes.docker.helper.starts import ContainerStartQuery, Survey
 from meshd.runtimes.docker.ownership import OWNER
-from meshd.runtimes.docker.starts import ContainerStartQuery, Survey
 from meshd.system.agent.cluster import Cluster
 from meshd.system.storage import files
 

@@ -27,10 +27,10 @@ from meshd.features.endpoints.reclaim import endpoints_of_dead_containers
 from meshd.features.networks import networks
 from meshd.model import ID_BYTES, Item
 from meshd.runtimes.docker import binding
-from meshd.runtimes.docker import protocol as cnm
+from meshd.runtimes.docker.cnm import protocol as cnm
+from meshd.runtimes.docker.cnm.driver import non_docker_options
 from meshd.runtimes.docker.context import DockerContext
-from meshd.runtimes.docker.driver import non_docker_options
-from meshd.runtimes.docker.engine import NAME
+from meshd.runtimes.docker.helper.engine import NAME
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock

@@ -35,11 +35,13 @@ from meshd.features.dns.zone import (
 )
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Address, EndpointId, text_ip
-from meshd.runtimes.docker import binding, dnswarning, engine, sandboxes, shortnames
-from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
+from meshd.runtimes.docker import binding
+from meshd.runtimes.docker.dns import dnswarning, shortnames
+from meshd.runtimes.docker.dns.watchedlookups import DomainRuleLookups
+from meshd.runtimes.docker.helper import engine, sandboxes
+from meshd.runtimes.docker.helper.helperlink import Described, EngineState, HelperError, HelperLink, Verb
+from meshd.runtimes.docker.helper.sandboxes import ContainerDnsInfo, ContainerNameIndex
 from meshd.runtimes.docker.ownership import OWNER
-from meshd.runtimes.docker.sandboxes import ContainerDnsInfo, ContainerNameIndex
-from meshd.runtimes.docker.watchedlookups import DomainRuleLookups
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.firewall import ownedtable

@@ -13,8 +13,8 @@ import socket
 import msgspec
 import trio
 
-from meshd.runtimes.docker import engine, helperlink
-from meshd.runtimes.docker.dnshelper import RETRY_S, DnsHelper
+from meshd.runtimes.docker.helper import engine, helperlink
+from meshd.runtimes.docker.helper.dnshelper import RETRY_S, DnsHelper
 
 
 def main(engines: str) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from meshd.runtimes.docker.datadir import DockerdInfo, SavedContainerConfig, unix_time
+from meshd.runtimes.docker.helper.datadir import DockerdInfo, SavedContainerConfig, unix_time
 
 STARTUP_S = 10.0  # Docker counts a start as successful once the container has run for this long
 SIGNAL_S = 10.0  # a container that outlives another signal than its stop signal was not meant to stop

@@ -12,9 +12,9 @@ import msgspec
 import trio
 
 from meshd.core.state.readiness import Health
-from meshd.runtimes.docker import engine
-from meshd.runtimes.docker.datadir import DockerdInfo
-from meshd.runtimes.docker.engine import ContainerFacts
+from meshd.runtimes.docker.helper import engine
+from meshd.runtimes.docker.helper.datadir import DockerdInfo
+from meshd.runtimes.docker.helper.engine import ContainerFacts
 
 VERBS = ("joining", "member")
 SHORT_ID = 12

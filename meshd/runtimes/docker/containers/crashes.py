@@ -12,8 +12,8 @@ from meshd.core.state import compose
 from meshd.errors import MeshdError
 from meshd.features.addresses.former import FormerAddresses
 from meshd.model import CRASHES_MAX, Crash, Crashes, Item, Kind, Version
-from meshd.runtimes.docker.datadir import LOST_EXIT_CODE
-from meshd.runtimes.docker.exits import ContainerExit, SavedRun, SavedRuns
+from meshd.runtimes.docker.helper.datadir import LOST_EXIT_CODE
+from meshd.runtimes.docker.helper.exits import ContainerExit, SavedRun, SavedRuns
 from meshd.system.agent.cluster import Cluster
 
 log = structlog.get_logger("meshd.docker")

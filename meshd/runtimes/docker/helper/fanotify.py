@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, DockerdInfo
+from meshd.runtimes.docker.helper.datadir import CONTAINER_ID, ContainerFiles, DockerdInfo
 
 FAN_CLOEXEC, FAN_NONBLOCK, FAN_CLASS_CONTENT = 1, 2, 4
 FAN_MARK_ADD, FAN_MARK_REMOVE, FAN_ALLOW = 1, 2, 1

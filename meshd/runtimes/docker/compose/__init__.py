@@ -1,0 +1,5 @@
+"""The daemon's part of `meshctl compose`.
+
+projectsurvey.py asks all hosts for a project's containers and volumes. datalocations.py records which host
+has each service's data, and secondcopies.py disconnects containers that run elsewhere.
+"""
