@@ -7,8 +7,8 @@ import msgspec
 
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape
-from meshd.features.diagnose import doctor
 from meshd.features.diagnose.context import DoctorContext
+from meshd.features.diagnose.doctor import doctor
 from meshd.features.diagnose.routes import diff
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.views import EndpointFilter, endpoints

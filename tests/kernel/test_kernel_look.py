@@ -8,7 +8,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.features.diagnose.evidence import collect_host_facts
+from meshd.features.diagnose.evidence.evidence import collect_host_facts
 from tests.support.traced import web_and_db
 
 

@@ -20,7 +20,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshd.core.plan import marks
-from meshd.features.diagnose.collisions import MARKS, TABLES
+from meshd.features.diagnose.doctor.collisions import MARKS, TABLES
 from tests.lab.labtools import Attached
 from tests.support import tailscale
 from tests.support.lab_services import set_br_netfilter

@@ -12,7 +12,7 @@ import msgspec
 
 from meshd.core.wire.items import encode_item
 from meshd.errors import MeshdError
-from meshd.features.diagnose import ping, relay, trace
+from meshd.features.diagnose.trace import ping, relay, trace
 from meshd.features.dns import outage
 from meshd.features.dns.server import ALARM
 from meshd.features.hosts import queries

@@ -11,9 +11,10 @@ import trio.testing
 from meshd.core.state import readiness
 from meshd.core.wire.items import decode_item
 from meshd.errors import Unavailable
-from meshd.features.diagnose import ping, relay, stopped, trace
+from meshd.features.diagnose import stopped
 from meshd.features.diagnose.facts import NoAnswerReason
 from meshd.features.diagnose.requests import PingRequest, TraceRequest
+from meshd.features.diagnose.trace import ping, relay, trace
 from meshd.features.dns import outage
 from meshd.features.dns.server import ALARM
 from meshd.features.hosts import queries

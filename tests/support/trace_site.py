@@ -5,8 +5,8 @@ from ipaddress import ip_address
 import trio
 from msgspec.structs import replace
 
-from meshd.features.diagnose.ping import diagnose_path_from_host
 from meshd.features.diagnose.requests import PingRequest, TraceRequest
+from meshd.features.diagnose.trace.ping import diagnose_path_from_host
 from meshd.features.hosts import queries
 from meshd.model import Endpoint
 from tests.unit.features.diagnose.asking import Tcp, connected, trace

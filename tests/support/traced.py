@@ -3,7 +3,7 @@
 import trio
 
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.diagnose.evidence_request import EvidenceRequest
+from meshd.features.diagnose.evidence.evidence_request import EvidenceRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from tests.support.cluster import BOOT

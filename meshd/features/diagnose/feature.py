@@ -75,13 +75,14 @@ class DiagnoseFeature(Feature):
 
     @on_demand
     async def _doctor_handlers(self) -> list[Handler]:
-        from meshd.features.diagnose import doctor
+        from meshd.features.diagnose.doctor import doctor
 
         return [doctor.EXAMINE.make_handler(lambda _: doctor.run_local_checks(self.examiner))]
 
     @on_demand
     async def _path_handlers(self) -> list[Handler]:
-        from meshd.features.diagnose import evidence, relay, sites
+        from meshd.features.diagnose.evidence import evidence, sites
+        from meshd.features.diagnose.trace import relay
 
         relaying = relay.RELAY.make_handler(partial(relay.answer, self.cluster))
         return [

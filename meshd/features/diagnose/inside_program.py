@@ -7,6 +7,6 @@ from meshd.system.process import imports
 if __name__ == "__main__":
     gc.disable()
     with imports.sparingly():
-        from meshd.features.diagnose import inside
+        from meshd.features.diagnose.evidence import inside
 
     inside.main()

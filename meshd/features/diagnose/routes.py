@@ -7,10 +7,11 @@ import msgspec
 from meshd.core.plan.objects import Finding
 from meshd.errors import BadRequest
 from meshd.features.bridges import keeper
-from meshd.features.diagnose import doctor, ends, ping, trace
 from meshd.features.diagnose.context import DoctorContext, TraceContext
+from meshd.features.diagnose.doctor import doctor
 from meshd.features.diagnose.facts import Verdict
 from meshd.features.diagnose.requests import Ends, PingRequest, TraceRequest
+from meshd.features.diagnose.trace import ends, ping, trace
 from meshd.features.hosts import paths
 from meshd.system.agent import hooks
 from meshd.system.agent.cluster import Cluster

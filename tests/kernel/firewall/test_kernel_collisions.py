@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.core.plan import marks
-from meshd.features.diagnose import collisions
+from meshd.features.diagnose.doctor import collisions
 
 
 def nft(rule, family="inet"):

@@ -7,7 +7,7 @@ import pytest
 
 from meshd.core.state.kubeservices import IPVS_DEVICE, ServicePortBackend
 from meshd.errors import KernelError
-from meshd.features.diagnose import kubernetes
+from meshd.features.diagnose.doctor import kubernetes
 from meshd.system.kernel.firewall import kubeproxy
 
 TCP, UDP, SCTP = 6, 17, 132

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshd.features.diagnose import inside
-from meshd.features.diagnose.inside import ContainerSurveyRequest
+from meshd.features.diagnose.evidence import inside
+from meshd.features.diagnose.evidence.inside import ContainerSurveyRequest
 
 ADDRESS = "127.0.0.1"
 

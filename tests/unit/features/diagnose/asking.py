@@ -5,9 +5,10 @@ from contextlib import contextmanager
 
 import trio
 
-from meshd.features.diagnose import ends as resolving
-from meshd.features.diagnose import faults, path
-from meshd.features.diagnose.trace import diagnose
+from meshd.features.diagnose import faults
+from meshd.features.diagnose.checks import path
+from meshd.features.diagnose.trace import ends as resolving
+from meshd.features.diagnose.trace.trace import diagnose
 from meshd.system.agent.query import TIMEOUT_S
 from tests.support.world import World
 
@@ -48,7 +49,7 @@ class Tcp:
     def __init__(self, monkeypatch):
         self.outcome, self.tried = None, []
         monkeypatch.setattr(trio.socket, "socket", self.socket)
-        monkeypatch.setattr("meshd.features.diagnose.relay.ATTEMPT_EVERY_S", 0)
+        monkeypatch.setattr("meshd.features.diagnose.trace.relay.ATTEMPT_EVERY_S", 0)
 
     @contextmanager
     def socket(self, family, kind=socket.SOCK_STREAM):

@@ -5,10 +5,10 @@ import trio
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound, Unavailable
-from meshd.features.diagnose import relay
-from meshd.features.diagnose.evidence import BEGIN, END, EXAMINE
+from meshd.features.diagnose.evidence.evidence import BEGIN, END, EXAMINE
 from meshd.features.diagnose.facts import Reply, Route, Rule, Seen, Survey
 from meshd.features.diagnose.requests import TraceRequest
+from meshd.features.diagnose.trace import relay
 from meshd.features.networks.networks import create_network
 from meshd.model import text_ip
 from tests.support.trace_site import Site

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from meshd import __version__
 from meshd.alarms import AlarmKind
-from meshd.features.diagnose import doctor
-from meshd.features.diagnose.doctor import Finding
+from meshd.features.diagnose.doctor import doctor
+from meshd.features.diagnose.doctor.doctor import Finding
 from meshd.features.hosts.health import DISK
 from meshd.model import Rank
 from tests.support.world import World
@@ -19,7 +19,7 @@ UNANSWERED = ("warn", "host2: no answer to queries over TCP", "meshctl ping host
 
 @pytest.fixture(autouse=True)
 def _ignore_this_machines_rules(monkeypatch):
-    monkeypatch.setattr("meshd.features.diagnose.collisions.find_rule_collisions", list)
+    monkeypatch.setattr("meshd.features.diagnose.doctor.collisions.find_rule_collisions", list)
 
 
 @pytest.mark.parametrize(

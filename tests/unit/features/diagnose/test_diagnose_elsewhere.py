@@ -4,7 +4,7 @@ import pytest
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound, Unavailable
-from meshd.features.diagnose.evidence import BEGIN, EXAMINE, LOOK
+from meshd.features.diagnose.evidence.evidence import BEGIN, EXAMINE, LOOK
 from meshd.features.diagnose.facts import Device, HostEvidence, Reply, Survey
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.networks.networks import create_network

@@ -12,9 +12,9 @@ from meshd.alarms import AlarmKind
 from meshd.core.plan.objects import BlockingChainFinding, Finding
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
-from meshd.features.diagnose import evidence, host_probes, packet_trace
-from meshd.features.diagnose.evidence import BEGIN, END, LOOK
-from meshd.features.diagnose.evidence_request import EvidenceRequest
+from meshd.features.diagnose.evidence import evidence, host_probes, packet_trace
+from meshd.features.diagnose.evidence.evidence import BEGIN, END, LOOK
+from meshd.features.diagnose.evidence.evidence_request import EvidenceRequest
 from meshd.features.diagnose.facts import End, HostEvidence, Interface, Seen
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns

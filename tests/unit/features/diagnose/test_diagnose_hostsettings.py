@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from meshd.features.diagnose import hostsettings
+from meshd.features.diagnose.doctor import hostsettings
 from meshd.system.kernel.host import sysctls
 
 SHIPPED = [Path(__file__).parents[4] / "systemd"]

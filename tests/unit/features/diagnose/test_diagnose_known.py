@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from meshd.features.diagnose import known
-from meshd.features.diagnose.evidence import BEGIN, LOOK
+from meshd.features.diagnose.evidence import known
+from meshd.features.diagnose.evidence.evidence import BEGIN, LOOK
 from meshd.features.diagnose.facts import HostEvidence, Step
 from meshd.features.hosts import admission_checks, health
 from meshd.features.hosts.queries import NoReplyError

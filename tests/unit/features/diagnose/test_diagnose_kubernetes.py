@@ -4,10 +4,11 @@ import pytest
 import trio
 
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.diagnose import causes, firewalls, kubernetes
+from meshd.features.diagnose.checks import causes, firewalls
+from meshd.features.diagnose.checks.legs import TrafficToAccept
+from meshd.features.diagnose.doctor import kubernetes
 from meshd.features.diagnose.facts import Device, Route, Rule, Seen
 from meshd.features.diagnose.faults import FaultLocation
-from meshd.features.diagnose.legs import TrafficToAccept
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network

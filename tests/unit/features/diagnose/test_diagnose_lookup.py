@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.diagnose.evidence import END
+from meshd.features.diagnose.evidence.evidence import END
 from meshd.features.diagnose.facts import Device, Route, Seen, Survey
 from meshd.features.diagnose.requests import Lookup, TraceRequest
 from meshd.features.dns import outage, server

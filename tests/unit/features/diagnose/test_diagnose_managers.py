@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.features.diagnose import managers
+from meshd.features.diagnose.doctor import managers
 
 
 def place(root, name):

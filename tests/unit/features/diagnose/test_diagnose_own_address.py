@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.features.diagnose import causes
+from meshd.features.diagnose.checks import causes
 from meshd.features.diagnose.facts import Device, End, PathEvidence, Qdisc, Reply, Route, Survey
 from meshd.features.diagnose.faults import FaultLocation
 from tests.unit.features.diagnose.asking import judge

@@ -3,10 +3,10 @@
 import pytest
 
 from meshd.core.state import readiness
-from meshd.features.diagnose import paused
-from meshd.features.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
+from meshd.features.diagnose.evidence.evidence import BEGIN, END, EXAMINE, LOOK
 from meshd.features.diagnose.facts import Device, Reply, Seen, Survey
 from meshd.features.diagnose.requests import TraceRequest
+from meshd.features.diagnose.trace import paused
 from meshd.features.hosts import queries
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest

@@ -5,9 +5,9 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from meshd.features.diagnose import relay
-from meshd.features.diagnose.evidence import LOOK
+from meshd.features.diagnose.evidence.evidence import LOOK
 from meshd.features.diagnose.facts import End, HostEvidence, PathEvidence, Seen
+from meshd.features.diagnose.trace import relay
 from tests.support.world import World
 from tests.unit.features.diagnose.asking import judge_hosts
 

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound, Unavailable
-from meshd.features.diagnose.evidence import END, LOOK
+from meshd.features.diagnose.evidence.evidence import END, LOOK
 from meshd.features.diagnose.facts import HostEvidence, Reply, Rule, Seen, Survey
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.endpoints.request import AttachRequest, Netns

@@ -1,9 +1,9 @@
 """A third host passes a trace's queries on to a host that cannot be reached directly."""
 
-from meshd.features.diagnose import relay
-from meshd.features.diagnose.evidence import LOOK
-from meshd.features.diagnose.evidence_request import EvidenceRequest
+from meshd.features.diagnose.evidence.evidence import LOOK
+from meshd.features.diagnose.evidence.evidence_request import EvidenceRequest
 from meshd.features.diagnose.facts import End, HostEvidence
+from meshd.features.diagnose.trace import relay
 from tests.unit.features.diagnose.asking import Tcp, connected
 
 

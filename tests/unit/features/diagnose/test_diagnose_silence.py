@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.diagnose.evidence import BEGIN
+from meshd.features.diagnose.evidence.evidence import BEGIN
 from meshd.features.hosts.queries import NoReplyError
 from meshd.features.networks.networks import create_network
 from meshd.model import Rank

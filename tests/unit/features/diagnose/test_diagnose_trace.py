@@ -10,7 +10,7 @@ from meshd.core.plan import names
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.rulings import PolicyVerdict
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.features.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
+from meshd.features.diagnose.evidence.evidence import BEGIN, END, EXAMINE, LOOK
 from meshd.features.diagnose.facts import Device, End, HostEvidence, Reply, Seen, Survey
 from meshd.features.diagnose.requests import Ends, TraceRequest
 from meshd.features.diagnose.stopped import LAST_RUNS
@@ -350,7 +350,7 @@ async def test_an_endpoint_that_goes_during_a_long_search_is_not_found(site, mon
             site.one.endpoints.pop(bytes([byte]) * 16)
 
     with monkeypatch.context() as patch:
-        patch.setattr("meshd.features.diagnose.targets.SEARCHED_AT_ONCE", 2)
+        patch.setattr("meshd.features.diagnose.trace.targets.SEARCHED_AT_ONCE", 2)
         patch.setattr(trio.lowlevel, "checkpoint", others_have_a_turn)
         with pytest.raises(NotFound):
             await command(site, "db")
@@ -410,7 +410,9 @@ async def test_a_ping_measures_loss_although_all_queries_are_answered(site, auto
 
 async def test_a_ping_tests_both_transports_and_starts_with_the_broken_one(site, monkeypatch):
     secret = await create_network(site.one, NetworkRequest("secret"))
-    monkeypatch.setattr("meshd.features.diagnose.ping.is_encrypted", lambda network: network.name == "secret")
+    monkeypatch.setattr(
+        "meshd.features.diagnose.trace.ping.is_encrypted", lambda network: network.name == "secret"
+    )
     site.put("here", 1, site.one, network=secret.id)
     site.put("there", 2, site.two, network=secret.id)
     await site.ping("host2")

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.clients.listing import LIST, ClientShape
-from meshd.features.diagnose.evidence import LOOK
+from meshd.features.diagnose.evidence.evidence import LOOK
 from meshd.features.diagnose.facts import HostEvidence, Reply, Route, Survey
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.networks.networks import create_network

@@ -8,7 +8,7 @@ import trio
 from meshd.api import report
 from meshd.core.node import PathMtuChanged
 from meshd.errors import BadRequest
-from meshd.features.diagnose import doctor
+from meshd.features.diagnose.doctor import doctor
 from meshd.features.hosts import paths, queries
 from meshd.model import Rank
 from tests.support.crowd import absent_member

@@ -7,7 +7,7 @@ from meshd.config import GossipSettings, Settings
 from meshd.core.plan.changes.ops import SetFirewall
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError, Unavailable
-from meshd.features.diagnose import doctor
+from meshd.features.diagnose.doctor import doctor
 from meshd.features.networks import encryption
 from meshd.features.networks.networks import create_network
 from meshd.model import Network

@@ -11,7 +11,7 @@ import trio
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound
-from meshd.features.diagnose.ends import ends
+from meshd.features.diagnose.trace.ends import ends
 from meshd.features.dns import projectnames
 from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.standby import StandbyDnsServer

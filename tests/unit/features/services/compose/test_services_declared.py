@@ -11,7 +11,7 @@ from dns.message import from_wire, make_query
 from msgspec.structs import replace
 
 from meshd.core.state import compose
-from meshd.features.diagnose import backends
+from meshd.features.diagnose.trace import backends
 from meshd.features.dns import message
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from meshd.core.state.names import Names
 from meshd.core.state.readiness import RemoteReachability
 from meshd.errors import Unavailable
-from meshd.features.diagnose import collect
 from meshd.features.diagnose.facts import HostEvidence, NoAnswerReason, Reply
 from meshd.features.diagnose.requests import TraceRequest
+from meshd.features.diagnose.trace import collect
 from meshd.features.dns import message
 from meshd.features.dns.zone import QuerySender, Zone
 from meshd.features.endpoints import amend
