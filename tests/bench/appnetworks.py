@@ -5,16 +5,15 @@ from contextlib import ExitStack
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "real"))
 
 from bench_docker import swarm
 from bench_kubernetes import FLANNEL_PODS, KUBE_PROXY, add_rules, build_flannel
 from pairs import set_netfilter
-from realdocker import Engine
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from tests.real.rigs.realdocker import Engine
 from tests.support.acceleration import accelerate, fast_packets
 
 WAIT_S = 60.0

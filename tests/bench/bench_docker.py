@@ -14,14 +14,14 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "real"))
+sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from benchlib import Rows, show
-from realdocker import IMAGE, Engine
 
 from meshctl.errors import Failed
 from meshctl.lab.cluster import Lab
 from meshctl.namespaces.process import signals_raised
+from tests.real.rigs.realdocker import IMAGE, Engine
 
 ROUNDS = 10
 SUBNETS = {"meshd": "10.77.0.0/24", "swarm": "10.88.0.0/24"}

@@ -21,13 +21,9 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "real"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchlib import show
-from ninepods import NinePods, runnable
-from realkubernetes import running
-from realtools import Image
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
@@ -35,6 +31,9 @@ from meshctl.namespaces.process import signals_raised
 from meshd.core.state.pods import pod_endpoint_name
 from meshd.runtimes.kubernetes import protocol
 from tests.lab.podtools import add_pod
+from tests.real.rigs.ninepods import NinePods, runnable
+from tests.real.rigs.realkubernetes import running
+from tests.real.rigs.realtools import Image
 from tests.support.netpolicies import Party, policy
 from tests.support.sockets import Server, ask
 

@@ -10,14 +10,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "real"))
 sys.path.insert(0, str(Path(__file__).parents[2]))
-
-from realdocker import Engine
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.namespaces.process import signals_raised
+from tests.real.rigs.realdocker import Engine
 
 
 def measure(engine: Engine, count: int, networks: list[str], rounds: int) -> None:

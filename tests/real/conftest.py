@@ -6,13 +6,13 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
-from bootedmesh import build
-from realdocker import Engine
-from realtools import Image
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import tail
 from tests.platforms.common import outside_time_limit
+from tests.real.rigs.bootedmesh import build
+from tests.real.rigs.realdocker import Engine
+from tests.real.rigs.realtools import Image
 
 VERDICTS = {"skipped": "skipped", "passed": "ok", "failed": "FAILED", "error": "FAILED"}
 """How pytest calls an outcome -> what the table says; of several the last one here counts."""

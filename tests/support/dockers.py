@@ -16,7 +16,7 @@ from pathlib import Path
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
-from tests.real import conda
+from tests.real.rigs import conda
 from tests.support import debian
 from tests.support.crashes import daemons
 

@@ -1,6 +1,6 @@
 """`make install` refuses an unsuitable interpreter before it changes anything.
 
-A whole installation is in tests/real/test_real_systemd_pip.py."""
+A whole installation is in tests/real/systemd/test_real_systemd_pip.py."""
 
 import shutil
 import subprocess

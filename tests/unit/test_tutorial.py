@@ -1,4 +1,4 @@
-"""The tutorial's length and files. tests/real/test_real_tutorial.py types its commands."""
+"""The tutorial's length and files. tests/real/compose/test_real_tutorial.py types its commands."""
 
 import re
 

@@ -1,6 +1,6 @@
 """The advice for forward chains that meshd cannot edit is followed, and containers reach the outside again.
 
-test_lab_advice_doctor.py covers iptables-legacy for IPv4, and tests/real/test_real_firewalls.py covers firewalld.
+test_lab_advice_doctor.py covers iptables-legacy for IPv4, and tests/real/neighbours/test_real_firewalls.py covers firewalld.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""`meshctl compose` beside Compose 1. tests/real/test_real_compose_up.py runs it with Compose 2."""
+"""`meshctl compose` beside Compose 1. tests/real/compose/test_real_compose_up.py runs it with Compose 2."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Doctor's check of dhcpcd and ConnMan. tests/real/test_real_managers_maintenance.py follows its advice."""
+"""Doctor's check of dhcpcd and ConnMan. tests/real/neighbours/test_real_managers_maintenance.py follows its advice."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What systemd-resolved is told, and in which order. What it makes of it: tests/real/test_real_systemd_names.py."""
+"""What systemd-resolved is told, and in which order. What it makes of it: tests/real/systemd/test_real_systemd_names.py."""
 
 import json
 

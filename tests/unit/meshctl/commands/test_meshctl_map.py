@@ -1,5 +1,5 @@
 """The page that map writes or serves: what is in it, what it may load, and who may read it. What it shows is tried in a
-browser: tests/real/test_real_map.py."""
+browser: tests/real/applications/test_real_map.py."""
 
 import base64
 import hashlib

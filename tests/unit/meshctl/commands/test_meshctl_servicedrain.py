@@ -1,4 +1,4 @@
-"""``meshctl service drain`` and ``undrain``. tests/real/test_real_move.py runs them under a steady client."""
+"""``meshctl service drain`` and ``undrain``. tests/real/compose/test_real_move.py runs them under a steady client."""
 
 import json
 from functools import partial

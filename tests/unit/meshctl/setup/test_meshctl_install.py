@@ -1,4 +1,4 @@
-"""meshctl install and uninstall below a root directory. On a booted host: tests/real/test_real_systemd_pip.py."""
+"""meshctl install and uninstall below a root directory. On a booted host: tests/real/systemd/test_real_systemd_pip.py."""
 
 import json
 import os

@@ -1,7 +1,7 @@
 """install, uninstall, init and join on the running system, with their default paths.
 
 The system is the test's folder. Each command runs on a thread that has this folder as its root, and its own mounts and
-network. No program is in there, and none is started. With real systemd: tests/real/test_real_systemd_pip.py."""
+network. No program is in there, and none is started. With real systemd: tests/real/systemd/test_real_systemd_pip.py."""
 
 import concurrent.futures
 import ctypes

@@ -1,0 +1,297 @@
+"""The graph of `meshctl map` in a real browser, with made-up data."""
+
+import json
+import re
+
+import pytest
+
+from meshctl.commands.map import render_page
+from tests.real.rigs.browser import browser
+from tests.real.rigs.mapdata import MARKUP, Scene, applications, documents, host_id
+
+pytestmark = pytest.mark.long
+
+DAY_S = 24 * 3600
+
+
+class Map:
+    """The page in a laptop's window."""
+
+    def __init__(self, window, file):
+        self.window, self.file = window, file
+
+    def open(self, scene, width=1366):
+        self.file.write_text(render_page(scene.parts), "utf-8")
+        self.window.open(self.file.as_uri(), width, 768)
+        self.window.ask("remember(said.traffic)")
+
+    def refresh(self, scene):
+        """Update the page as a poll does."""
+        scene.parts["traffic"]["time"] += 5
+        self.window.ask(f"Object.assign(said, {json.dumps(scene.parts)}); remember(said.traffic); render()")
+
+    def each(self, selector, value):
+        return self.window.ask(f"[...document.querySelectorAll({json.dumps(selector)})].map(e => {value})")
+
+    def nodes(self, value="e.title.split(': ')[1]"):
+        return dict(self.each("#nodes > *", f"[e.title.split(': ')[0], {value}]"))
+
+    def boxes(self):
+        return self.nodes("e.getBoundingClientRect().toJSON()")
+
+    def edges(self):
+        return sorted(self.each("#edges title", "e.textContent"))
+
+    def text(self, element):
+        return self.window.ask(f"byId('{element}').innerText")
+
+
+@pytest.fixture(scope="module")
+def window(tmp_path_factory):
+    with browser(tmp_path_factory.mktemp("browser")) as opened:
+        yield opened
+
+
+@pytest.fixture
+def shown(window, tmp_path):
+    window.said.clear()
+    yield Map(window, tmp_path / "map.html")
+    assert window.said == []
+
+
+def test_replicas_and_interfaces_are_folded_into_nodes_with_hosts_and_health(shown):
+    scene = Scene()
+    scene.run("shop", web=3)
+    scene.endpoints[0]["readiness_reason"] = "it was drained"
+    for pod in ("api-7d4b9c8f6d-x2x9z", "api-7d4b9c8f6d-q5w7k", "pg-0", "pg-1", "my-redis"):
+        scene.attach(f"{pod}.prod.pod", host_id=host_id(1))
+    scene.attach("dns", host_id=host_id(1))
+    scene.attach("dns", host_id=host_id(1), network_id="another")
+    scene.attach("dns", host_id=host_id(2))
+    scene.call("pod:api-7d4b9c8f6d-x2x9z.prod.pod", "endpoint:dns")
+    shown.open(scene)
+    assert shown.nodes() == {
+        "shop/web": "2 of 3 ready, h1, h2, h3",
+        "prod/api": "2 of 2 ready, h1",
+        "prod/pg": "2 of 2 ready, h1",
+        "prod/my-redis": "ready, h1",
+        "blue/dns": "2 of 2 ready, h1, h2",
+    }
+    assert shown.edges() == ["prod/api → blue/dns 80: ok"]
+    scene.parts["now"]["members"][1]["state"] = "failed"
+    shown.refresh(scene)
+    assert shown.nodes()["blue/dns"] == "1 of 2 ready, h2 failed"
+
+
+def test_a_stopped_replica_counts_although_its_namesake_runs_on_another_host(shown):
+    scene = Scene()
+    scene.run("shop", api=2)
+    scene.stop("shop", "api")
+    scene.endpoints[0]["name"] = "shop-api-1"
+    shown.open(scene)
+    assert shown.nodes() == {"shop/api": "1 of 2 ready, h3"}
+
+
+def test_a_service_has_its_own_node_only_if_its_backends_have_several(shown):
+    scene = Scene()
+    scene.run("shop", old=1, new=1, client=1)
+    backends = [{"id": each["id"], "state": "ready"} for each in scene.endpoints]
+    scene.parts["records"]["services"] = [
+        {"id": name, "name": name, "network": "blue", "backends": backends[:count]}
+        for name, count in (("one", 1), ("both", 2))
+    ]
+    scene.call("shop/client", "service:one")
+    scene.call("shop/client", "service:both")
+    shown.open(scene)
+    assert shown.edges() == [
+        "shop/both → shop/new: backend",
+        "shop/both → shop/old: backend",
+        "shop/client → shop/both 80: ok",
+        "shop/client → shop/old 80: ok",
+    ]
+
+
+def test_todays_crash_is_the_only_problem_and_is_on_the_first_screen(shown):
+    scene = applications(9)
+    scene.stop("wiki", "db")
+    scene.stop("blog", "cache", 3 * DAY_S)
+    scene.stop("blog", "migrate", finished=True)
+    scene.stop("archive", "db")
+    shown.open(scene)
+    assert shown.text("title") == "✕ wiki/db: stopped"
+    assert shown.boxes()["wiki/db"]["bottom"] < 700
+    assert re.fullmatch(r"stopped, last ran on h2, until \d+ \w+ .*\d\d:\d\d", shown.nodes()["blog/cache"])
+    shown.window.click("#nodes [data-level=fail]")
+    assert "meshctl trace wiki-app-1 wiki-db-1" in shown.text("picked")
+
+
+def test_a_crash_on_an_open_page_is_announced_and_moves_nothing(shown):
+    scene = applications(9)
+    shown.open(scene)
+    shown.window.click("#nodes [title^='blog/app']")
+    shown.window.ask("scrollTo(0, 120)")
+    before = shown.boxes()
+    scene.stop("wiki", "db")
+    scene.run("added", web=1)
+    scene.run("blog", cron=1)
+    shown.refresh(scene)
+    after = shown.boxes()
+    assert {name: after[name] for name in before} == before
+    assert len({(box["x"], box["y"]) for box in after.values()}) == len(before) + 2
+    assert shown.text("found").startswith("blog/app")
+    assert shown.window.ask("document.activeElement.title").startswith("blog/app")
+    assert "wiki/db: stopped · last ran on h2, until" in shown.text("alerts")
+    shown.window.click("#alerts button")
+    assert 0 < shown.boxes()["wiki/db"]["bottom"] < shown.window.ask("byId('picked').offsetTop")
+
+
+def test_a_full_card_grows_downwards(shown):
+    scene = applications(9)
+    shown.open(scene)
+    before = shown.boxes()
+    scene.run("blog", a=1, b=1)
+    shown.refresh(scene)
+    after = shown.boxes()
+    assert len(shown.each("#cards > *", "e.innerText")) == 10
+    assert after["blog/app"] == before["blog/app"]
+    assert all(after[name]["x"] == pytest.approx(box["x"], abs=0.1) for name, box in before.items())
+
+
+def test_problems_that_do_not_fit_the_header_are_a_click_away(shown):
+    scene = applications(9)
+    for project in ("blog", "chat", "git", "mail", "wiki"):
+        scene.stop(project, "db")
+    shown.open(scene)
+    shown.window.click("#all-alerts")
+    shown.window.click("#alerts > :last-child")
+    assert shown.text("found").startswith("wiki/db: stopped")
+
+
+def test_a_paused_container_a_ping_and_an_unused_address_do_not_look_healthy(shown):
+    scene = Scene()
+    scene.run("shop", db=1, app=1)
+    scene.endpoints[0]["readiness_reason"] = "its container is paused"
+    scene.call("shop/app", "shop/db")
+    scene.flows[0] |= {"port": "icmp", "state": "sent", "trace_host": "h3"}
+    scene.call("shop/app", "unknown:10.1.9.9")
+    shown.open(scene)
+    assert "shop/app → shop/db icmp: sent" in shown.edges()
+    assert shown.text("alerts").splitlines() == [
+        "✕ shop/db: paused · h2",
+        "! shop/unused IP: still called · 10.1.9.9",
+    ]
+    shown.window.click("#alerts button")
+    assert "On h3: meshctl trace" in shown.text("picked")
+
+
+def test_a_node_returns_to_its_place_after_its_container_is_recreated(shown):
+    scene = Scene()
+    scene.run("shop", db=1, web=1)
+    shown.open(scene)
+    before = shown.boxes()
+    scene.endpoints.clear()
+    for service in ("web", "db"):
+        shown.refresh(scene)
+        scene.run("shop", **{service: 1})
+    shown.refresh(scene)
+    assert shown.boxes() == before
+
+
+def test_failing_calls_are_marked_with_words_and_dashes_until_they_end(shown):
+    scene = Scene()
+    scene.run("shop", app=1, db=1, cache=1)
+    scene.call("shop/app", "shop/db", "denied")
+    scene.call("shop/app", "shop/cache", "unanswered")
+    shown.open(scene)
+    assert shown.each("#edges text", "e.textContent") == ["? unanswered", "✕ denied"]
+    assert "none" not in shown.each("#edges .wire", "getComputedStyle(e).strokeDasharray")
+    shown.window.click("#edges [data-state=unanswered] rect")
+    assert scene.flows[1]["trace"] in shown.text("picked")
+    shown.window.press("Tab", "Enter")
+    assert scene.flows[0]["remedy"] in shown.text("picked")
+    scene.flows.clear()
+    shown.refresh(scene)
+    assert shown.each("#edges g", "e.dataset.state") == ["past", "past"]
+    assert "last seen" in shown.text("picked")
+    assert shown.text("title") == "✓ All is well"
+
+
+def test_a_scraper_has_one_line_to_a_project_until_it_is_picked(shown):
+    shown.open(applications(1))
+    lines = "#edges [data-key*=prometheus] .wire", "e.getAttribute('d')"
+    assert len(set(shown.each(*lines))) == 1
+    shown.window.click("#nodes [title*=prometheus]")
+    assert len(set(shown.each(*lines))) == 3
+
+
+def test_the_history_of_flows_is_bounded(shown):
+    shown.open(applications(1))
+    flows = "Array.from({length: 12000}, (_, port) => ({...said.traffic.flows[0], port}))"
+    assert shown.window.ask(f"remember({{time: 1, flows: {flows}}}); flowHistory.size") == 10_000
+
+
+def test_outside_addresses_share_a_node_that_lists_them(shown):
+    shown.open(applications(1))
+    assert len(shown.each("#nodes .caller", "e.title")) == 1
+    shown.window.click("#nodes .caller")
+    assert len(set(re.findall(r"203\.0\.113\.\d+", shown.text("picked")))) == 40
+
+
+def test_an_unresolved_name_is_a_node_and_a_problem(shown):
+    scene = applications(1)
+    scene.call("infra/proxy", "name:cahce", "unresolved")
+    shown.open(scene)
+    assert "infra/proxy → cahce: unresolved" in shown.text("alerts")
+    assert shown.each("#nodes .callee", "e.title") == ["cahce: not found, DNS name"]
+
+
+def test_the_page_says_what_it_could_not_see(shown):
+    scene = applications(1)
+    scene.parts["traffic"] |= {"cut": True, "warnings": ["h3 did not answer"]}
+    shown.open(scene)
+    assert re.search("is cut.*\nh3 did not answer", shown.text("graph-notes"))
+    assert "TCP 10 s" in shown.text("look-back")
+    scene.parts["traffic"] = {"flows": [], "warnings": ["the daemon is too old"]}
+    shown.open(scene)
+    assert (len(shown.nodes()), shown.text("graph-notes")) == (5, "the daemon is too old")
+
+
+def test_hostile_names_and_circular_calls_are_drawn_on_a_phone(shown):
+    scene = Scene()
+    services = (MARKUP, "__proto__", "x" * 200)
+    scene.run(MARKUP, **dict.fromkeys(services, 1))
+    scene.stop(MARKUP, "$(reboot)")
+    for caller in services:
+        for callee in services:
+            scene.call(f"{MARKUP}/{caller}", f"{MARKUP}/{callee}", "denied")
+    scene.parts["traffic"]["warnings"] = [MARKUP]
+    shown.open(scene, 360)
+    assert len(shown.edges()) == 9
+    for level in ("ok", "fail"):
+        shown.window.click(f"#nodes [data-level={level}]")
+        assert MARKUP in shown.text("picked")
+        assert shown.window.ask("[document.images.length, document.documentElement.scrollWidth]") == [0, 360]
+    assert "meshctl trace" not in shown.text("picked")
+
+
+def test_all_of_1000_containers_are_drawn(shown):
+    scene = applications(130)
+    scene.stop("wiki9", "db")
+    shown.open(scene)
+    assert shown.text("graph-notes") == ""
+    assert shown.boxes()["wiki9/db"]["bottom"] < 700
+
+
+def test_among_20000_endpoints_the_broken_one_is_drawn_and_search_finds_the_others(shown):
+    scene = Scene()
+    scene.parts |= documents(300, 20_000)
+    scene.parts["records"]["endpoints"][-1]["readiness_reason"] = "it is unhealthy"
+    shown.open(scene)
+    before = shown.boxes()
+    assert before["blue/web19999"]["bottom"] < 700
+    assert "64 of 20,000 nodes" in shown.text("graph-notes")
+    shown.window.press("/")
+    shown.window.type("10.1.70.7")
+    assert [*shown.nodes()] == ["blue/web17507"]
+    shown.window.press("Escape")
+    assert shown.boxes() == before

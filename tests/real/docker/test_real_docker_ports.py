@@ -1,0 +1,61 @@
+"""A published port follows Docker's default route from meshd's network to Docker's own bridge, and back."""
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from meshctl.lab.cluster import Lab
+from meshctl.lab.host import Host, wait_for
+from tests.real.rigs.realdocker import Engine
+
+pytestmark = pytest.mark.long
+
+SOON_S = 40.0
+SERVE = ("sh", "-c", "echo hello >/tmp/index.html; httpd -f -p 8000 -h /tmp")
+
+
+@pytest.fixture(scope="module")
+def engine(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    made = Engine(lab.hosts[1], tmp_path_factory.mktemp("docker") / "engine")
+    try:
+        made.up()
+        yield made
+    finally:
+        made.down()
+
+
+def restart(host: Host, vxlan_port: int) -> None:
+    host.stop()
+    host.configure(vxlan={"port": vxlan_port})
+    host.start()
+    host.wait_in_sync()
+
+
+def test_a_port_moves_to_dockers_bridge_and_back_after_the_vxlan_port_was_changed(
+    lab: Lab, engine: Engine
+) -> None:
+    client, host = lab.hosts
+    ask = (
+        f"import socket; s = socket.create_connection(('{host.address}', 8080), 2); "
+        "s.sendall(b'GET / HTTP/1.0\\r\\n\\r\\n'); print(s.makefile().read())"
+    )
+
+    def served(*, by_meshd: bool) -> None:
+        wait_for("the port answers", SOON_S, lambda: "hello" in client.run(sys.executable, "-c", ask).stdout)
+        assert [each["published"] for each in engine.endpoints()] == [["8080:8000/tcp"] * by_meshd]
+        assert host.run("nft", "list", "ruleset").stdout.count("tcp . 8080 :") == by_meshd
+
+    host.json("network", "create", "blue")
+    engine.join("blue")
+    engine.run("web", "blue", "-p", "8080:8000", command=SERVE)
+    engine.well("network", "create", "aaa")
+    for vxlan_port in (8472, 4789):
+        restart(host, vxlan_port)
+        served(by_meshd=True)
+    engine.well("network", "connect", "aaa", "web")
+    served(by_meshd=False)
+    restart(host, 4789)
+    served(by_meshd=False)
+    engine.well("network", "disconnect", "aaa", "web")
+    served(by_meshd=True)
