@@ -152,7 +152,7 @@ class RecordedMount(msgspec.Struct, frozen=True, gc=False):
 
 
 class DataLocation(Extensible, frozen=True, array_like=True, gc=False):
-    """The host that has a Compose service's data (docker/datalocations.py)."""
+    """The host that has a Compose service's data (docker/compose/datalocations.py)."""
 
     project: Short
     service: Short
@@ -169,7 +169,7 @@ CRASHES_MAX = 100  # per host
 
 
 class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A container that has crashed, or keeps crashing (docker/crashes.py)."""
+    """A container that has crashed, or keeps crashing (docker/containers/crashes.py)."""
 
     id: Short  # Docker's id
     name: Short

@@ -1,7 +1,7 @@
 """Answers the queries that one container sends to Docker's resolver, or passes them on to that resolver.
 
 All sockets are in the container's network namespace, so the sender of a query is never in doubt. The helper
-unit opens them (docker/intercept.py), because the daemon may not enter the namespace.
+unit opens them (docker/helper/intercept.py), because the daemon may not enter the namespace.
 """
 
 import contextlib
