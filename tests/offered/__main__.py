@@ -6,7 +6,7 @@ python -m tests.offered --add    # adds what is new; takes nothing away
 
 import sys
 
-from tests.offered import commands, daemon, lists
+from tests.offered import commands, daemon, lists, worker
 
 LISTS = {
     "commands": commands.commands,
@@ -26,5 +26,8 @@ if __name__ == "__main__":
     if sys.argv[1:] == ["--add"]:
         for name, tell in LISTS.items():
             lists.add(name, tell())
+        worker.record()
     elif gone := [f"{name}.txt: {line}" for name, tell in LISTS.items() for line in lists.gone(name, tell())]:
         sys.exit("\n".join([*gone, lists.HINT]))
+    if problem := worker.find_problem():
+        sys.exit(problem)

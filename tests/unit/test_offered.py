@@ -1,11 +1,16 @@
 """What `make check` says where something is gone that a released version offered (tests/offered)."""
 
+import shutil
+from typing import NamedTuple
+
 import click
 import msgspec
 import pytest
 
 from meshctl.commands.cluster import members
-from tests.offered import commands, daemon, lists
+from meshctl.compose.deploy import steps
+from meshctl.compose.remote import hosts, session
+from tests.offered import commands, daemon, lists, worker
 from tests.support import preload
 
 
@@ -62,3 +67,42 @@ def test_a_key_that_a_real_document_lacks_is_named(monkeypatch, tmp_path):
         lists.hold("members", good)
     with pytest.raises(AssertionError, match=r"members has no \[\].name, \[\].rtt.ms"):
         lists.hold("members", [{"name": "a", "rtt": {"ms": 1}}, {"rtt": {}}])
+
+
+class Placement(NamedTuple):
+    """A namesake of the real type, with other fields."""
+
+    default: int
+
+
+def longer_lock(state: session.Session, timeout: float, force: bool) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("change", "shown"),
+    [
+        (lambda patch: patch.setitem(session.OPERATIONS, "take_lock", longer_lock), "+operation take_lock("),
+        (lambda patch: patch.setitem(session.OPERATIONS, "added", steps.take_lock), "+operation added("),
+        (lambda patch: patch.delitem(session.OPERATIONS, "take_lock"), "-operation take_lock("),
+        (
+            lambda patch: patch.setitem(hosts.Source.__annotations__, "placement", Placement),
+            "-Struct Placement(",
+        ),
+    ],
+    ids=["parameter", "added operation", "removed operation", "nested type"],
+)
+def test_a_change_of_the_workers_protocol_fails_until_its_number_is_raised(
+    monkeypatch, tmp_path, change, shown
+):
+    shutil.copy(lists.HERE / "worker.txt", tmp_path)
+    monkeypatch.setattr(lists, "HERE", tmp_path)
+    assert worker.find_problem() == ""
+    change(monkeypatch)
+    worker.record()
+    assert shown in worker.find_problem()
+    assert worker.RAISE in worker.find_problem()
+
+    monkeypatch.setattr(session, "PROTOCOL", str(int(session.PROTOCOL) + 1))
+    assert worker.RECORD in worker.find_problem()
+    worker.record()
+    assert worker.find_problem() == ""

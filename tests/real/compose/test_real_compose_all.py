@@ -352,27 +352,68 @@ def test_a_key_that_one_hosts_older_compose_lacks_is_refused_before_any_change(f
             each(f"ln -sf {original} {plugin}")
 
 
+@contextmanager
+def replaced_meshctl(folder, command):
+    """Have a host run another command line as meshctl."""
+    program = "/usr/local/bin/meshctl"
+    folder(f"mv {program} {program}.new")
+    try:
+        write([folder], program, f'#!/bin/sh\n{command} "$@"')
+        folder(f"chmod +x {program}")
+        yield
+    finally:
+        folder(f"mv {program}.new {program}")
+
+
+@contextmanager
+def rolled_back(lab, folder, release):
+    """Have a host run a release's daemon and meshctl."""
+    with (
+        released_package(lab, release) as old,
+        replaced_meshctl(folder, f"PYTHONPATH={old.parent}/cli {sys.executable} -m meshctl"),
+    ):
+        try:
+            folder.host.stop()
+            folder.host.start(old)
+            yield
+        finally:
+            folder.host.stop()
+            folder.host.start()
+
+
 @pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
 def test_a_member_with_an_earlier_release_is_refused_only_as_a_host_of_the_project(
     lab, first, folders, release
 ):
+    with rolled_back(lab, folders[2], release):
+        write_project(first, SHOP, api=BOTH)
+        assert "meshctl on host3 is too old" in first.refuses(UP)
+        write_project(first, SHOP, api=["host1", "host2"])
+        first(f"{UP} && VERSION=2 {UP} && meshctl compose ps")
+        assert folders[2]("busybox wget -qO- 192.0.2.3:8080") == "2"
+
+
+def test_a_release_with_the_same_protocol_can_be_a_worker_and_the_origin(lab, first, folders):
     third = folders[2]
-    program = "/usr/local/bin/meshctl"
-    with released_package(lab, release) as old:
-        third(f"mv {program} {program}.new")
-        try:
-            write(
-                [third], program, f'#!/bin/sh\nPYTHONPATH={old.parent}/cli {sys.executable} -m meshctl "$@"'
-            )
-            third(f"chmod +x {program}")
-            third.host.stop()
-            third.host.start(old)
-            write_project(first, SHOP, api=BOTH)
-            assert "meshctl on host3 is too old" in first.refuses(UP)
-            write_project(first, SHOP, api=["host1", "host2"])
-            first(f"{UP} && VERSION=2 {UP} && meshctl compose ps")
-            assert third("busybox wget -qO- 192.0.2.3:8080") == "2"
-        finally:
-            third(f"mv {program}.new {program}")
-            third.host.stop()
-            third.host.start()
+    write_project(first, SHOP, api=BOTH)
+    with rolled_back(lab, third, "0.2.2161"):
+        first(UP)
+        assert versions(folders[1:]) == ["1", "1"]
+        third(f"VERSION=2 {UP}")
+        assert versions(folders[1:]) == ["2", "2"]
+        assert "host1: " in third.refuses(f"VERSION=broken {UP}")
+
+
+def test_a_host_with_another_protocol_is_refused_before_any_change(first, folders):
+    write_project(first, SHOP, api=BOTH)
+    first(UP)
+    write([first], ".env", "VERSION=2")
+    before = snapshot(folders)
+    script = (
+        "from meshctl.compose.remote import session; session.PROTOCOL = '99'; "
+        "from meshctl.__main__ import main; main()"
+    )
+    with replaced_meshctl(folders[2], f'{sys.executable} -c "{script}"'):
+        for command in (UP, "meshctl compose down --all"):
+            assert re.search("host3 is incompatible.* protocol 99, not", first.refuses(command))
+    assert snapshot(folders) == before

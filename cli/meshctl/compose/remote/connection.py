@@ -13,7 +13,7 @@ from typing import IO, Any, Concatenate, ParamSpec, TypeVar, cast, get_args, get
 
 from meshctl.compose.remote import session, ssh
 from meshctl.compose.remote.session import Session
-from meshctl.errors import EXIT_UNREACHABLE, Failed, Unreachable
+from meshctl.errors import EXIT_UNREACHABLE, EXIT_USAGE, Failed, Unreachable
 from meshctl.table import escape_unprintable
 
 P = ParamSpec("P")
@@ -95,9 +95,11 @@ class Connection:
     def wait_for_worker(self) -> None:
         """Answer sudo, and wait until the worker takes calls. Raises Failed."""
         greeting = self._wait_for_line(session.GREETING)
-        if greeting != session.GREETING + session.PROTOCOL:
+        if (protocol := greeting.removeprefix(session.GREETING)) != session.PROTOCOL:
             raise Failed(
-                f"meshctl on {self.name} is incompatible with this one; nothing was changed", UPGRADE
+                f"meshctl on {self.name} is incompatible with this one: it has deployment protocol "
+                f"{protocol}, not {session.PROTOCOL}; nothing was changed",
+                UPGRADE,
             )
         while self._replies.readline() not in (f"{greeting}\n".encode(), b""):
             continue  # the output of a login script
@@ -150,11 +152,11 @@ class Connection:
                 self.show(line)
             else:
                 said.append(line)
-        if any("no such command" in each for each in said):
-            raise Failed(f"meshctl on {self.name} is too old for this command; nothing was changed", UPGRADE)
         for each in said:
             self.show(each)
         status = self._process.wait()
+        if status == EXIT_USAGE:  # 0.2.1987 and earlier have no worker
+            raise Failed(f"meshctl on {self.name} is too old for this command; nothing was changed", UPGRADE)
         if status == EXIT_UNREACHABLE:
             raise Unreachable(f"meshd does not answer on {self.name}; nothing was changed")
         what = (

@@ -22,7 +22,9 @@ from meshctl.compose.model.project import Compose, Project
 F = TypeVar("F", bound=Callable[..., Any])
 
 GREETING = "meshd-worker-protocol-"
-PROTOCOL = "1"  # raise it when a worker of the previous release would misunderstand a call
+# Only equal protocols work together. `make check` fails if an operation's signature changes and this number
+# does not (tests/offered/worker.py). Also raise it if a call keeps its signature but changes its meaning.
+PROTOCOL = "1"
 ITEM, RESULT, ERROR, HEARTBEAT = "item", "result", "error", "heartbeat"
 HEARTBEAT_S = 5.0
 LENGTH = struct.Struct("!I")
