@@ -16,6 +16,7 @@ from tests.lab import dnssite
 from tests.real.rigs.booted import WRITABLE_CGROUPS, BootedLan, wait_for
 from tests.real.rigs.bootedmesh import NEXT, VERSION, ask, form, install, main_pid, released_deb, wait_ready
 from tests.real.rigs.realdocker import image
+from tests.support import releases
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -161,6 +162,23 @@ def test_docker_containers_keep_their_names_in_a_rollback_and_the_upgrade_after_
         wait_for("the old helper to exit", lambda: helpers(host) == 1, SOON_S)
     tables = "nsenter -n -t $(docker inspect -f {{.State.Pid}} api) nft list tables"
     wait_for("only one table", lambda: host.sh(tables).count("meshd") == 1, SOON_S)
+
+
+def test_upgrade_from_the_last_release_works_while_its_root_helpers_run(host, packages):
+    """The helpers outlive the files that they were started from."""
+    install(host, released_deb(releases.ALL[-1]))
+    wait_for("the newer helper to exit", lambda: helpers(host) == 1, SOON_S)
+    host.sh("meshctl client add blue phone")
+    clients = host.sh("systemctl show -p MainPID meshd-clients")
+    with never_denied(host, "api", "db"):
+        install(host, packages[VERSION])
+    host.sh(f"meshctl client add blue laptop; {RUN} --name later --network blue box")
+    assert host.sh("systemctl show -p MainPID meshd-clients") == clients
+    wait_for("the new container's name", partial(address, host, "later"), SOON_S)
+    assert resolver_of(host, "api")("later") == address(host, "later")
+    host.sh("meshctl trace api later")
+    wait_for("the old helper to exit", lambda: helpers(host) == 1, SOON_S)
+    assert "Traceback" not in host.sh("journalctl -b -u 'meshd*'")
 
 
 @pytest.mark.parametrize("names", ["false", "true"])
