@@ -14,6 +14,8 @@ class MeshdError(Exception):
 
     # A stable, kebab-case identifier for programs.
     code = "failed"
+    reason = ""  # a narrower identifier, where a program must tell errors with the same code apart
+    host = ""  # the name of the host that causes the error, if ``reason`` provides for one
 
     def __init__(
         self,
@@ -57,6 +59,16 @@ class Conflict(MeshdError):
     """The request conflicts with existing state. Nothing was changed."""
 
     code = "conflict"
+
+
+class SubnetOverlap(Conflict):
+    """A subnet overlaps another network, or a route of ``host``. Nothing was changed."""
+
+    reason = "subnet-overlap"
+
+    def __init__(self, what: str, hint: str, host: str) -> None:
+        super().__init__(what, hint)
+        self.host = host
 
 
 class InUse(Conflict):

@@ -16,7 +16,15 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any, TypedDict
 from urllib.parse import quote, urlencode
 
-from meshctl.errors import Failed, InvalidRequest, NotFound, NotReady, Unreachable, os_error_text
+from meshctl.errors import (
+    Failed,
+    InvalidRequest,
+    NotFound,
+    NotReady,
+    SubnetOverlap,
+    Unreachable,
+    os_error_text,
+)
 from meshctl.progress import progress
 
 ALL_HOSTS_S = 600.0  # timeout of a request that waits for every host, a few dozen at a time
@@ -239,11 +247,13 @@ def target(segments: tuple[str, ...], query: Mapping[str, str | int | None]) -> 
 
 
 def error_from_response(status: int, document: Any) -> Failed:
-    """Convert the daemon's error response, ``{"error", "hint", "lines", "choices"}``, to an exception."""
+    """Convert the daemon's error response to an exception."""
     answer = document if isinstance(document, dict) else {}
     what = str(answer.get("error") or f"meshd answered with status {status}")
     lines = answer.get("lines")
     hint = "\n".join([str(answer.get("hint") or ""), *map(str, lines if isinstance(lines, list) else ())])
+    if answer.get("reason") == "subnet-overlap":
+        return SubnetOverlap(what, hint, str(answer.get("host", "")))
     choices = answer.get("choices")
     return ERRORS.get(status, Failed)(
         what, hint, tuple(map(str, choices)) if isinstance(choices, list) else ()

@@ -39,6 +39,14 @@ class NotReady(Failed):
     """The daemon cannot serve the request now, for example because it is starting (status 503)."""
 
 
+class SubnetOverlap(Failed):
+    """A subnet overlaps a route of ``host``, or another network if ``host`` is empty."""
+
+    def __init__(self, what: str, hint: str, host: str) -> None:
+        super().__init__(what, hint)
+        self.host = host
+
+
 class WrongUsage(CommandError):
     """The command line is invalid, so nothing was attempted."""
 

@@ -16,9 +16,8 @@ def network_differences(client: Client, request: dict[str, Any], settings: list[
     body = {"request": request, "only": only}
     try:
         _, found = client.post("networks", "compare", request["name"], body=body)
-    except NotFound as error:
-        if error.what.startswith("no such path"):  # release 0.2.1987 or earlier
-            what = "this host's daemon is older than meshctl; nothing was changed"
-            raise Failed(what, "systemctl restart meshd") from None
-        raise
+    except NotFound:
+        client.get("networks", request["name"])  # if it exists, the route is missing, as up to 0.2.1987
+        what = "this host's daemon is older than meshctl; nothing was changed"
+        raise Failed(what, "systemctl restart meshd") from None
     return list(found)

@@ -25,8 +25,10 @@ Root may call every route. Members of the group `meshd` may call those that are 
 
 ERRORS = """
 An error is a JSON object. `error` says what went wrong, `hint` what to do, and `code` is a stable word for programs.
-`lines`, if present, holds commands or configuration lines that the hint refers to. The code decides the HTTP status; any
-other code has status 500.
+`lines`, if present, holds commands or configuration lines that the hint refers to. `reason`, if present, narrows the code down:
+it is `subnet-overlap` if a subnet is taken, and `host` then names the host whose route has that subnet, if any.
+
+The code decides the HTTP status; any other code has status 500.
 """
 
 

@@ -50,7 +50,8 @@ class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of every error response.
 
     ``lines`` holds commands or file contents that the hint refers to. ``choices`` holds the valid names that
-    the hint offers in place of an unknown one.
+    the hint offers in place of an unknown one. ``reason`` narrows ``code`` down: it is "subnet-overlap" if a
+    subnet is taken, and ``host`` then names the host whose route has that subnet, if any.
     """
 
     error: str
@@ -58,11 +59,13 @@ class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
     code: str
     lines: list[str] = []
     choices: list[str] = []
+    reason: str = ""
+    host: str = ""
 
 
 def error_response(error: MeshdError) -> Response:
     """Build an error response. Each message is collapsed to one line, even if it quotes a kernel or peer."""
     what, hint, *lines = (" ".join(text.split()) for text in (error.what, error.hint, *error.lines))
     headers = (("Allow", ", ".join(error.allowed)),) if isinstance(error, WrongMethod) else ()
-    body = msgspec.json.encode(ErrorBody(what, hint, error.code, lines, [*error.choices])) + b"\n"
-    return Response(STATUS.get(error.code, 500), body, headers=headers)
+    body = ErrorBody(what, hint, error.code, lines, [*error.choices], error.reason, error.host)
+    return Response(STATUS.get(error.code, 500), msgspec.json.encode(body) + b"\n", headers=headers)

@@ -252,7 +252,9 @@ def test_a_takeover_is_rolled_back_if_another_host_uses_the_subnet(folders):
     first("docker compose up -d filter")
     first.inside("filter", "touch /anonymous/b")
 
-    assert "of host3; the project runs on this host alone again" in first.refuses(UP)
+    refusal = first.refuses(UP)
+    assert "of host3; the project runs on this host alone again" in refusal
+    assert "`ip route` on that host" in refusal
     assert first.inside("filter", "cat /anonymous/b && wget -qO- upstream") == "upstream"
 
 

@@ -80,8 +80,7 @@ class Deployment:
         except Failed as error:
             self._report_versions(before)
             what = error.what.removesuffix("; nothing was changed")
-            hint = error.hint if "repeat" in error.hint else f"{error.hint}\n{REPEAT}".strip()
-            raise Failed(what, hint) from None
+            raise Failed(what, f"{error.hint}\n{REPEAT}".strip()) from None
 
     def _check_hosts(self) -> None:
         origin = self._group.origin

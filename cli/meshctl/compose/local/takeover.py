@@ -9,7 +9,7 @@ from meshctl.compose.model.networks import Network
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose
-from meshctl.errors import Failed
+from meshctl.errors import Failed, SubnetOverlap
 from meshctl.listing import Record
 from meshctl.report import note
 
@@ -60,14 +60,10 @@ def _create_cluster_network(client: Client, plan: Plan, network: Network, timeou
     while True:
         try:
             return networks.ensure(client, network)
-        except Failed as error:
-            if "overlaps" not in error.what:
-                raise
-            if hosts := [
-                host for host in unmigrated_hosts(client, plan) if error.what.endswith(f" of {host}")
-            ]:
+        except SubnetOverlap as error:
+            if error.host in unmigrated_hosts(client, plan):
                 routes = Waiter(ROUTES_S, "")
-                goal = f"meshctl compose up on {hosts[0]}, whose containers have its subnet"
+                goal = f"meshctl compose up on {error.host}, whose containers have its subnet"
                 waiter.pause([f"network {network.name} waits for {goal}"])
             elif routes and not routes.is_over():
                 routes.pause([])

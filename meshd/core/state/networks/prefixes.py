@@ -20,6 +20,7 @@ class UsedPrefix(NamedTuple):
 
     prefix: Prefix
     what: str  # what uses the prefix, such as ``network blue`` or ``route 10.0.0.0/8 of host2``
+    host: str = ""  # the name of the host that has the route; empty for a network
 
 
 class UsedPrefixSet:
@@ -120,13 +121,13 @@ def find_overlap(prefix: Prefix, taken: Iterable[UsedPrefixSet]) -> UsedPrefix |
     return next(filter(None, (some.find_overlapping_prefix(prefix) for some in taken)), None)
 
 
-def parse_used_prefix(text: str, what: str) -> UsedPrefix | None:
+def parse_used_prefix(text: str, what: str, host: str = "") -> UsedPrefix | None:
     """Parse a prefix that a peer published. Returns None for a default route or invalid text.
 
     A peer's mistake must not stop this host from creating networks.
     """
     prefix = _parse_prefix_or_none(text)
-    return UsedPrefix(prefix, what) if prefix is not None and prefix.prefixlen else None
+    return UsedPrefix(prefix, what, host) if prefix is not None and prefix.prefixlen else None
 
 
 @functools.partial(cache_per_network, size=1 << 14)  # each new network needs all hosts' routes parsed

@@ -219,7 +219,11 @@ def taken_prefixes(
 
     If ``lan`` names a parent interface, the subnets of networks on other parent interfaces are left out.
     """
-    routes = (parse_used_prefix(to, f"route {to} of {facts.name}") for facts in hosts for to in facts.routes)
+    routes = (
+        parse_used_prefix(to, f"route {to} of {facts.name}", facts.name)
+        for facts in hosts
+        for to in facts.routes
+    )
     return [*networks.prefixes(lan), UsedPrefixSet(filter(None, routes))]
 
 

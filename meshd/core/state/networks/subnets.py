@@ -20,7 +20,7 @@ from meshd.core.state.addresses.layout import (
 )
 from meshd.core.state.networks import vips
 from meshd.core.state.networks.prefixes import UsedPrefixSet, find_overlap
-from meshd.errors import BadRequest, Conflict
+from meshd.errors import BadRequest, SubnetOverlap
 from meshd.model import Network, Subnet
 
 POOL_MAX_BITS = 24  # the most host bits in an IPv4 subnet, so the largest subnet is a /8
@@ -91,10 +91,10 @@ def check_no_overlap(
     taken: Sequence[UsedPrefixSet],
     hint: str = "choose another subnet, or omit --subnet",
 ) -> None:
-    """Raise Conflict, with ``hint``, if a subnet overlaps a network or a route."""
+    """Raise SubnetOverlap, with ``hint``, if a subnet overlaps a network or a route."""
     for prefix in prefixes:
         if (found := find_overlap(prefix, taken)) is not None:
-            raise Conflict(f"subnet {prefix} overlaps {found.what}", hint)
+            raise SubnetOverlap(f"subnet {prefix} overlaps {found.what}", hint, found.host)
 
 
 def with_address_plan(
