@@ -87,7 +87,9 @@ def overlays() -> list[str]:
 @pytest.mark.long
 def test_the_readmes_two_hosts_are_had_in_a_lab_and_this_machine_stays_as_it_was(bare: Bare) -> None:
     before, mounted = machine(), overlays()
-    lines = [(host, line) for host, line, _ in STEPS if not line.startswith("apt ")]
+    lines = [
+        (host, line) for host, line, _ in STEPS if not line.startswith(("apt ", "docker ", "meshctl docker "))
+    ]
     assert {host for host, _ in lines} == {"host1", "host2"}
     for host in ("host1", "host2"):
         assert "next: meshctl init" in bare.type(host, "meshctl install")
@@ -98,15 +100,21 @@ def test_the_readmes_two_hosts_are_had_in_a_lab_and_this_machine_stays_as_it_was
         for name, value in words.items():
             line = re.sub(rf"\b{name}\b", value, line)
         if "curl" in line:
-            wait_for("web answers", SOON_S, lambda line=line, host=host: bare.run(host, line).returncode == 0)
+            wait_for(
+                "the server answers",
+                SOON_S,
+                lambda line=line, host=host: bare.run(host, line).returncode == 0,
+            )
         said = bare.type(host, line)
         if line.startswith("meshctl init"):
             assert "started meshd" in said
             words["TOKEN"] = re.findall(r"meshctl join (\S+)", said)[0]
         if line.startswith("meshctl members"):
             assert [row.split()[0] for row in said.splitlines()[1:]] == ["host1", "host2"]
-        if "--name web" in line:
-            wait_for("web is known", SOON_S, lambda: "\nweb " in bare.type("host2", "meshctl endpoint ls"))
+        if "--name files" in line:
+            wait_for(
+                "files is known", SOON_S, lambda: "\nfiles " in bare.type("host2", "meshctl endpoint ls")
+            )
         if "curl" in line:
             assert "Directory listing for /" in said
     assert "PID" in words

@@ -1,4 +1,4 @@
-"""README's quickstart as it stands there, typed on two booted hosts that have nothing of meshd yet."""
+"""README's quickstart as it stands there, typed on two booted hosts that have Docker, but nothing of meshd yet."""
 
 import re
 import subprocess
@@ -8,23 +8,38 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.rigs.booted import BootedHost, BootedLan, wait_for
+from meshctl.lab import wires
+from tests.real.rigs.appimages import RECIPES
+from tests.real.rigs.booted import WRITABLE_CGROUPS, BootedHost, BootedLan, wait_for
 from tests.real.rigs.bootedmesh import UNIT_S, VERSION
+from tests.real.rigs.realdocker import image
 from tests.support import manual
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 STEPS = manual.steps(manual.sections(manual.page("README.md"))["Two real hosts"])
 LOOKS = ("meshctl members", "meshctl endpoint ls")  # what somebody looks at, and nothing needs
+DOCKER = ("docker ", "meshctl docker ")  # the example without a runtime does not need these
 TRAFFIC = "curl"  # the command that only works once packets pass between the hosts
 COMMANDS_MAX = 5
 
 
+def prepare(host: BootedHost) -> None:
+    host.write("/etc/resolv.conf", f"nameserver {wires.address(wires.GATEWAY_NUMBER)}\n")
+    host.write("/etc/systemd/system/docker.service.d/cgroups.conf", WRITABLE_CGROUPS)
+    host.add_disk("/var/lib/docker")
+
+
 @pytest.fixture
-def hosts(packages: dict[str, Path]) -> Iterator[list[BootedHost]]:
-    """Two booted hosts with the package's file in root's home."""
-    lan = BootedLan(2)
+def hosts(packages: dict[str, Path], tmp_path: Path) -> Iterator[list[BootedHost]]:
+    """Two booted hosts with Docker, the example's images, and the package's file in root's home."""
+    lan = BootedLan(2, ["docker.io"], prepare)
     try:
+        first, second = lan.hosts
+        RECIPES["nginx"].write(tmp_path / "nginx.tar")
+        RECIPES["nginx"].load(first, tmp_path / "nginx.tar", "nginx", docker=20)
+        second.put(image(tmp_path), "/root/busybox.tar")
+        second.sh("docker import /root/busybox.tar busybox")
         for host in lan.hosts:
             host.put(packages[VERSION], "/root/")
         yield lan.hosts
@@ -64,7 +79,7 @@ def test_the_readme_as_it_stands(
     for number, line in lines:
         if "PID" in line and "PID" not in words:
             words["PID"] = sleeper(hosts[number - 1])
-        if not until_traffic and not line.startswith(LOOKS):
+        if not until_traffic and not line.startswith(LOOKS + DOCKER):
             needed.append((number, " ".join(line.split()[: 3 if "network" in line else 2])))
         said = terminals[number - 1].type(line, words)
         if line.startswith("meshctl init"):
@@ -72,7 +87,15 @@ def test_the_readme_as_it_stands(
         if line.startswith("meshctl members"):
             assert [row.split()[0] for row in said.splitlines()[1:]] == ["host1", "host2"]
         if "--name web" in line:
-            wait_for("web to serve", lambda: knows(hosts[1], "web") and serves(hosts[0]), UNIT_S)
+            wait_for("web to serve", lambda: knows(hosts[1], "web") and serves(hosts[0], "nginx"), UNIT_S)
+        if "wget" in line:
+            assert "<title>Welcome to nginx!</title>" in said
+        if "--name files" in line:
+            wait_for(
+                "files to serve",
+                lambda: knows(hosts[1], "files") and serves(hosts[0], "python3 -m http"),
+                UNIT_S,
+            )
         if TRAFFIC in line:
             assert "Directory listing for /" in said
             assert "<li>" not in said, "the server shows files"
@@ -99,9 +122,9 @@ def knows(host: BootedHost, name: str) -> bool:
     return re.search(rf"(?m)^{name} ", host.sh("meshctl endpoint ls")) is not None
 
 
-def serves(host: BootedHost) -> bool:
-    """Say whether the process called python3, which is in a namespace of its own, listens."""
-    return ":8000" in host.sh("nsenter -t $(pgrep -f '^python3 -m http.server') --net ss -Hltn", check=False)
+def serves(host: BootedHost, command: str) -> bool:
+    """Say whether the process with this command line, which is in a namespace of its own, listens on port 80 or 8000."""
+    return ":80" in host.sh(f"nsenter -t $(pgrep -of '^{command}') --net ss -Hltn", check=False)
 
 
 def sleeper(host: BootedHost) -> str:
