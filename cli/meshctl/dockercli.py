@@ -138,7 +138,7 @@ def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> 
         options = present.get("Options") or {}
         compared = {
             "driver": (present["Driver"].partition(":")[0], "meshd"),
-            "network": (options.get("network"), found["name"]),
+            "network": (options.get("network") or "none", found["name"]),
             "internal": (present["Internal"], found["internal"]),
         }
         subnets = [each["Subnet"] for each in present["IPAM"].get("Config") or []]

@@ -45,15 +45,14 @@ def require_matching_endpoint(
         ),
         "alias": (_join_sorted(request.aliases), _join_sorted(endpoint.aliases)),
         "publish": (_join_sorted(map(str, wanted.published)), _join_sorted(endpoint.published)),
-        "allow": (_join_sorted(wanted.allow), _join_sorted(attachment.allow) or "nothing"),
+        "allow": (_join_sorted(wanted.allow), _join_sorted(attachment.allow)),
         # Labels are not compared if a container runtime asks: the endpoint may have been created by an
         # earlier version of meshd, which ignored labels.
-        "label": (
-            "" if wanted.owner else _join_sorted(wanted.labels),
-            _join_sorted(endpoint.labels) or "not set",
-        ),
+        "label": ("" if wanted.owner else _join_sorted(wanted.labels), _join_sorted(endpoint.labels)),
     }
-    differing = [f"{key} is {is_}, not {want}" for key, (want, is_) in asked.items() if want and want != is_]
+    differing = [
+        f"{key} is {is_ or 'none'}, not {want}" for key, (want, is_) in asked.items() if want and want != is_
+    ]
     if differing:
         what = f"{here} already attached to network {request.network}: {'; '.join(differing)}"
         raise InUse(what, "detach it first to change these settings", [there])

@@ -100,7 +100,7 @@ async def test_attaching_again_gives_the_same_endpoint_and_writes_nothing():
         ({"ips": ("10.1.0.10",)}, "ip is 10.1.0.9, not 10.1.0.10"),
         ({"mac": "02:00:00:00:00:02"}, "mac is 02:00:00:00:00:01, not 02:00:00:00:00:02"),
         ({"aliases": ("b",)}, "alias is a, not b"),
-        ({"allow": ("forwarding",)}, "allow is nothing, not forwarding"),
+        ({"allow": ("forwarding",)}, "allow is none, not forwarding"),
     ],
 )
 async def test_the_same_place_with_other_flags_is_a_conflict_that_names_the_difference(flags, difference):
@@ -111,6 +111,17 @@ async def test_the_same_place_with_other_flags_is_a_conflict_that_names_the_diff
     with pytest.raises(Conflict, match=difference):
         await attach(host, ask(**flags))
     assert len(host.disk.batches) == before
+
+
+async def test_conflict_names_empty_settings_as_none():
+    (host,) = World().hosts
+    await made(host)
+    await attach(host, ask())
+    with pytest.raises(Conflict) as raised:
+        await attach(host, ask(aliases=("a",), published=("8081:80",), labels={"app": "web"}))
+    assert raised.value.what.endswith(
+        ": alias is none, not a; publish is none, not 8081:80/tcp; label is none, not app=web"
+    )
 
 
 async def test_one_interface_name_is_one_endpoint_even_on_another_network():

@@ -147,7 +147,7 @@ def test_a_network_that_docker_knows_already_is_told_as_at_the_first_time(path: 
     [
         (
             {"Driver": "bridge", "Options": None, "IPAM": {"Config": None}},
-            "driver is bridge, not meshd; network is -, not blue",
+            "driver is bridge, not meshd; network is none, not blue",
         ),
         ({"Options": {"network": "red"}}, "network is red, not blue"),
         ({"Internal": True}, "internal is yes, not no"),
