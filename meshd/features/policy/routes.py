@@ -8,11 +8,11 @@ from meshd.features.networks import networks
 from meshd.features.policy.audit import denied
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.editor import Editor, EditResult
-from meshd.features.policy.explain import arguments, judging, summary
+from meshd.features.policy.explain import arguments, effects, judging, snapshots, summary
 from meshd.features.policy.model import records, spelling
 from meshd.features.policy.model.decide import EGRESS
 from meshd.features.policy.model.records import Entry
-from meshd.model import Rule
+from meshd.model import Isolation, Rule
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import SWITCH, CreateResult, QueryParameter, RequestContext, Route
 
@@ -73,7 +73,7 @@ class PolicyChange(msgspec.Struct, frozen=True):
     """The rules or isolations that a request added, or that already existed.
 
     ``warnings`` name hosts where they may not be in force, or may reset allowed connections.
-    ``notes`` name selectors that match nothing.
+    ``notes`` name selectors that match nothing, a rule without effect, and published ports that are closed.
     """
 
     entries: list[PolicyEntry]
@@ -118,6 +118,14 @@ def _to_policy_entry(policy_ctx: PolicyContext, entry: Entry) -> PolicyEntry:
 def _creation_response(policy_ctx: PolicyContext, edited: EditResult) -> CreateResult[PolicyChange]:
     notes = arguments.unmatched_selector_notes(policy_ctx.cluster, policy_ctx.policies, edited.entries)
     shown = [_to_policy_entry(policy_ctx, each) for each in edited.entries]
+    first = edited.entries[0]
+    if first.network in policy_ctx.cluster.networks:  # it may have been removed in the meantime
+        snapshot = snapshots.build_policy_snapshot(policy_ctx, first.network)
+        if isinstance(first, Rule):
+            notes += effects.ineffective_rule_notes(snapshot, shown[0].network, first)
+        else:
+            isolations = [each for each in edited.entries if isinstance(each, Isolation)]
+            notes += effects.closed_port_notes(snapshot, shown[0].network, isolations)
     return CreateResult(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
 

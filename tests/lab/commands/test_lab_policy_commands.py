@@ -10,7 +10,7 @@ from meshd.system.agent.housekeeping import REST_AT_MOST_S
 from tests.lab.labtools import released_package
 from tests.support.advice import NOTICED_S
 from tests.support.forgetting import NEEDS_ALL_TRACKED
-from tests.support.published import LAN_V4, asked, served
+from tests.support.published import LAN_V4, V4, asked, served
 from tests.support.safety import promise
 
 DROPPED = "TimeoutError"
@@ -28,8 +28,8 @@ def shop(lab3, overlay, attach):
         yield web, db, cache
 
 
-def call(client, address, *, passes):
-    (answer,) = asked(client.ns, ("tcp", address, 80), seconds=15 if passes else 0.3)
+def call(client, address, *, passes, port=80):
+    (answer,) = asked(client.ns, ("tcp", address, port), seconds=15 if passes else 0.3)
     if passes:
         assert answer != DROPPED
     else:
@@ -116,6 +116,19 @@ def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, 
     assert f"error: {file}:7: " in run(first, f"apply -f {file}", 1)
     file.write_text(run(lab3.hosts[2], "export") + "#" * (2 << 20))  # larger than any other request may be
     assert run(first, f"apply -f {file} --prune").startswith("no changes\n")
+
+
+@pytest.mark.long
+def test_commands_in_the_notes_close_a_published_port_and_open_it_again(lab3, overlay, attach):
+    first, _, third = lab3.hosts
+    web = attach(first, overlay, "--name", "web", "--publish", "8080:80")
+    with served(web):
+        said = run(first, f"policy allow {overlay} --from host --to web")
+        call(third, V4, passes=True, port=8080)
+        said = run(third, re.search(r"run: meshctl (.*)", said)[1])
+        call(third, V4, passes=False, port=8080)
+        run(third, re.search(r"8080:80/tcp of web; to open it, run: meshctl (.*)", said)[1])
+        call(third, V4, passes=True, port=8080)
 
 
 @pytest.mark.long

@@ -60,6 +60,7 @@ async def test_a_published_port_stands_for_the_services_port_if_the_caller_is_ou
 
 
 async def test_isolating_says_so_if_it_selects_no_endpoint(site):
+    await site.allow("outside", "store", "80")  # or a note would name its published port
     for select in ("*", "db", "app=db", "store"):
         assert (await site.isolate(select=select))["notes"] == []
     for select in ("app=bd", "stroe"):

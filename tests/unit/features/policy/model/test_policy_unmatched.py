@@ -27,6 +27,7 @@ async def test_every_command_reports_a_selector_that_matches_nothing(site, selec
     ):
         (warning,) = (await site.apply(BLUE + line % selector, dry_run=True))["warnings"]
         assert warning.startswith(f"mesh.toml:3: network.blue.{place}: {said}")
+    await site.isolate(egress=True)
     for change in (await site.allow("web", selector), await site.isolate(select=selector)):
         assert ["no endpoint on blue matches" in note for note in change["notes"]] == [True]
 
@@ -41,6 +42,7 @@ async def test_apply_reports_a_service_whose_labels_match_nothing(site):
 )
 async def test_a_selector_that_matches_is_not_reported(site, selector):
     assert not (await site.apply(BLUE + f"allow = {{from='{selector}', to='web'}}"))["warnings"]
+    await site.isolate()
     assert not (await site.allow(selector, "cache"))["notes"]
 
 
