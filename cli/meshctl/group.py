@@ -1,6 +1,7 @@
 """Additions to click: lazy imports, suggestions for mistyped commands, and options that commands share."""
 
 import importlib
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn, TypeVar
@@ -9,13 +10,33 @@ import click
 
 from meshctl.errors import WrongUsage
 from meshctl.output import FORMATS, Invocation
-from meshctl.report import closest_match, report
+from meshctl.report import TYPOGRAPHIC, closest_match, report
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 JSON_HELP = "Same as -o json."
 SAME = {"list": "ls", "ls": "list", "delete": "rm", "remove": "rm"}
 """Alias -> command name. Aliases are not listed in the help."""
+
+
+class HintingCommand(click.Command):
+    """A command that answers a surplus argument with ``hint``, in which {} stands for that argument."""
+
+    def __init__(self, *args: Any, hint: str, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.hint = hint
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the command line. A surplus argument is reported in preference to a missing option."""
+        try:
+            return super().parse_args(ctx, [*args])
+        except click.UsageError:
+            _, surplus, _ = self.make_parser(ctx).parse_args(args)
+            words = " ".join(surplus)
+            if not surplus or TYPOGRAPHIC.search(words):  # pasted dashes have their own hint
+                raise
+            hint = self.hint.format(shlex.quote(surplus[0]))
+            raise WrongUsage(f"unexpected argument: {words}", hint) from None
 
 
 class SuggestingGroup(click.Group):

@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from meshctl import batch
-from meshctl.errors import EXIT_FAILED, WrongUsage
-from meshctl.group import SuggestingGroup
+from meshctl.errors import EXIT_FAILED, NotFound, WrongUsage
+from meshctl.group import HintingCommand, SuggestingGroup
 from meshctl.listing import Column, ListOptions, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, NETWORK, WORD, Name, reject_repeated_option
@@ -19,6 +19,7 @@ from meshctl.table import format_timestamp
 
 SHORT_ID = 8
 END = Name("endpoints", "services")
+NETWORK_HINT = "to show only one network, write --network {}"
 
 
 def _selector_cell(entry: Record, key: str, direction: str) -> object:
@@ -89,7 +90,7 @@ def policy() -> None:
     """
 
 
-@policy.command()
+@policy.command(cls=HintingCommand, hint="to isolate only some endpoints, write --select {}")
 @click.argument("network", type=NETWORK)
 @selector_option(
     "--select",
@@ -109,10 +110,17 @@ def isolate(invocation: Invocation, /, select: str | None, **wanted: Any) -> Non
     This also applies to endpoints that start later. To end --audit or --reject, repeat the command without
     that flag.
     """
-    _add_policy_entry(invocation, "isolations", {**wanted, "select": select or "*"})
+    try:
+        _add_policy_entry(invocation, "isolations", {**wanted, "select": select or "*"})
+    except NotFound as error:
+        if select is None:
+            error.hint += f"\nto isolate an endpoint or a service, write NETWORK --select {wanted['network']}"
+        raise
 
 
-@policy.command()
+@policy.command(
+    cls=HintingCommand, hint="write the rule as NETWORK --from SELECTOR --to SELECTOR [--port PORT]"
+)
 @click.argument("network", type=NETWORK)
 @selector_option("--from", type=END, required=True, help="Source of the connections.")
 @selector_option("--to", type=END, required=True, help="Destination of the connections.")
@@ -159,7 +167,7 @@ def _print_warnings(answer: Record) -> Record:
     return answer
 
 
-@policy.command("ls")
+@policy.command("ls", cls=HintingCommand, hint=NETWORK_HINT)
 @on_network
 @ENTRIES.command
 def list_entries(invocation: Invocation, network: str | None) -> list[Record]:
@@ -186,7 +194,7 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     )
 
 
-@policy.command()
+@policy.command(cls=HintingCommand, hint="write the test as FROM TO [--port PORT] [--network NETWORK]")
 @click.argument("source", type=END, metavar="FROM")
 @click.argument("destination", type=END, metavar="TO")
 @click.option(
@@ -203,10 +211,10 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
 def test(
     ctx: click.Context, source: str, destination: str, port: str | None, network: str | None, future: bool
 ) -> None:
-    """Check whether the policy lets FROM connect to TO, without sending a packet.
+    """Check whether the policy lets FROM connect to TO.
 
-    FROM and TO are selectors or addresses. The exit status is 0 if every such connection is allowed, and 1
-    if any is denied, or if a selector matches no endpoint.
+    No packet is sent. FROM and TO are selectors or addresses. The exit status is 0 if every such connection
+    is allowed, and 1 if any is denied, or if a selector matches no endpoint.
     """
     query = {"from": source, "to": destination, "port": port, "network": network}
     found = ctx.obj.client.get("policy", "test", **query, future="1" if future else None)
@@ -220,7 +228,7 @@ def _verdict_lines(found: Record) -> Iterator[str]:
         yield f"to allow it: {found['remedy']}"
 
 
-@policy.command()
+@policy.command(cls=HintingCommand, hint=NETWORK_HINT)
 @on_network
 @click.option("--suggest", is_flag=True, help="Print the commands that would allow these flows.")
 @click.option(

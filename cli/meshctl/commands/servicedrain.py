@@ -62,9 +62,10 @@ def drain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -> 
 @services_and_timeout
 @click.pass_obj
 def undrain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -> None:
-    """Undrain this host's backends of services, and wait until they are ready.
+    """Undrain this host's backends of services.
 
-    Fails unless each service has a backend on this host, and all of those become ready in time.
+    Waits until they are ready. Fails unless each service has a backend on this host, and all of those become
+    ready in time.
     """
     client = invocation.client
     deadline = time.monotonic() + timeout

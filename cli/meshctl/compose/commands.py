@@ -88,11 +88,14 @@ def compose(**_: Any) -> None:
 )
 @click.pass_context
 def up(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
-    """Start or update the project: with --all on all hosts, and otherwise this host's part.
+    """Start or update the project, on this host or on all.
 
     With --all, it checks all hosts, brings them the project's files and images, starts the services in the
     order of depends_on, and updates replicas in turn. You need ssh to the hosts, as root or with sudo.
-    Without --all, copy the files yourself, and run this on each host, in any order.
+
+    Without --all, it starts only this host's part, and waits up to --timeout for dependencies on other hosts.
+    Copy the files yourself, and run it on each host, starting with the one that the others depend on, such
+    as the database's. If two hosts depend on each other, run it on both at once.
 
     A project that already runs is taken over with its volumes. A placement that would split data, or move a
     service away from it, is refused before anything changes.
@@ -163,7 +166,9 @@ compose.add_command(logs.logs)
 @ALL_HOSTS
 @click.pass_context
 def down(ctx: click.Context, /, all_hosts: bool, **_: Any) -> None:
-    """Remove the project: with --all from all hosts, and otherwise this host's part. All volumes are kept.
+    """Remove the project, from this host or from all.
+
+    Without --all, it removes only this host's part. All volumes are kept.
 
     The last host also removes the project's networks and load-balanced services from the cluster. After that,
     `docker compose up` runs the whole project on one host again.

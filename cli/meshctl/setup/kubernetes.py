@@ -74,9 +74,10 @@ def setup(invocation: Invocation, server: str, secret: BinaryIO) -> None:
 @kubernetes.command()
 @click.pass_obj
 def teardown(invocation: Invocation) -> None:
-    """Stop enforcing NetworkPolicies on this node, and delete the token.
+    """Stop enforcing NetworkPolicies on this node.
 
-    This node's pods then accept and may open any connection that meshd's own policy allows.
+    The token is deleted. This node's pods then accept and may open any connection that meshd's own policy
+    allows.
     """
     state = invocation.client.delete(*SWITCH)
     hint = "enforcement is off; fix this error, then run the command again"

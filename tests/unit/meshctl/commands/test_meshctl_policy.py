@@ -73,3 +73,12 @@ def test_suggest_explains_rules_for_outside_callees(daemon, meshctl, callee, wor
     flow = {**DENIED[0], "remedy": f"meshctl policy allow blue --from worker --to {callee} --port 443"}
     daemon.answers["GET /v1/policy/denied"] = 200, {"flows": [flow], "warnings": []}
     assert words in meshctl("policy", "denied", "--suggest").stderr
+
+
+@pytest.mark.parametrize("options", [[], ["--select", "db"]])
+def test_isolate_names_select_if_its_only_word_is_no_network(daemon, meshctl, options):
+    refusal = {"error": "no network 'web'", "hint": "meshctl network ls", "code": "not-found"}
+    daemon.answers["POST /v1/policy/isolations"] = 404, refusal
+    result = meshctl("policy", "isolate", "web", *options)
+    assert result.exit_code == 1
+    assert ("NETWORK --select web" in result.stderr) == (not options)

@@ -36,6 +36,15 @@ WRONG = [
     (["network", "create", "blue", "--mode="], "--mode: must not be empty", f"meshctl {SUBNET}"),
     (["forget", ""], "HOST: must not be empty", "meshctl forget --help"),
     (["members", "surplus"], "unexpected argument: surplus", "meshctl members --help"),
+    (["policy", "isolate", "blue", "db"], "unexpected argument: db", "to isolate only some endpoints, write --select db"),
+    (["policy", "isolate", "blue", "*"], "unexpected argument: *", "to isolate only some endpoints, write --select '*'"),
+    (["policy", "isolate", "blue", "\u2014audit"], "unexpected argument: \u2014audit", COPIED.format("2014")),
+    (["policy", "isolate", "blue", "--selct", "db"], "no such option: --selct", "did you mean --select?"),
+    (["policy", "allow", "blue"], "missing option: --from", "meshctl policy allow --help"),
+    (["policy", "allow", "blue", "web", "db"], "unexpected argument: web db", "write the rule as NETWORK --from SELECTOR --to SELECTOR [--port PORT]"),
+    (["policy", "test", "web", "db", "80"], "unexpected argument: 80", "write the test as FROM TO [--port PORT] [--network NETWORK]"),
+    (["policy", "ls", "blue"], "unexpected argument: blue", "to show only one network, write --network blue"),
+    (["policy", "denied", "blue"], "unexpected argument: blue", "to show only one network, write --network blue"),
     (["events", "--folow"], "no such option: --folow", "did you mean --follow?"),
     (["events", "--zzz"], "no such option: --zzz", "meshctl events --help"),
     (["network", "create"], "missing argument: NAME", f"meshctl {SUBNET}"),
@@ -158,24 +167,25 @@ def test_help_goes_to_standard_output_and_is_status_0(meshctl, command):
     assert result.stdout.startswith(f"Usage: {' '.join(['meshctl', *command])} ")
 
 
-def test_what_a_command_does_fits_on_one_line_of_80_columns(meshctl, monkeypatch):
-    monkeypatch.setenv("COLUMNS", "80")
-    for group in (
-        [],
-        ["network"],
-        ["docker"],
-        ["bridge"],
-        ["bridge", "port"],
-        ["endpoint"],
-        ["cni"],
-        ["netavark"],
-        ["lab"],
-    ):
-        listed = meshctl(*group, "--help").stdout.lower().partition("commands:\n")[2]
-        listed = re.sub(r"\n\n.*:", "", listed)  # the other sections' headings
-        assert listed
-        assert "..." not in listed
-        assert all(re.match(r"  [a-z]", line) for line in listed.splitlines()), "no line goes on in the next"
+def visible_groups(group=cli, path=()):
+    """Yield the words of a group and of all groups below it, except hidden ones."""
+    yield path
+    ctx = click.Context(group)
+    for name in group.list_commands(ctx):
+        command = group.get_command(ctx, name)
+        if isinstance(command, click.Group) and not command.hidden:
+            yield from visible_groups(command, (*path, name))
+
+
+@pytest.mark.parametrize("group", [*visible_groups()], ids=" ".join)
+def test_every_summary_is_a_whole_sentence_on_one_line_of_80_columns(group, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")  # click's test runner would force a width of its own
+    with pytest.raises(SystemExit):
+        cli.main([*group, "--help"])
+    listed = capsys.readouterr().out.lower().partition("commands:\n")[2]
+    lines = re.sub(r"\n\n.*:", "", listed).splitlines()  # without the other sections' headings
+    assert lines
+    assert [line for line in lines if not re.fullmatch(r"  [a-z].*[^.]\.", line)] == []
 
 
 @pytest.mark.parametrize("command", [[], ["network"], ["bridge", "port"]])
