@@ -5,6 +5,11 @@ connection, and the chains here ask whether the policy allows that connection no
 terms. Each paragraph below begins with the names of the chains that it describes, without their prefix
 ``m_``.
 
+The chains in the kernel have more rules than this file shows, because other scripts patch the table
+(tables.py registers them). hostreplies.py and lanports.py insert rules into ``ask``, and reusedports.py into
+the chains of tracking.py. amendments.py has two scripts: ``nft_script`` adds rules to many chains and
+rewrites some, and ``skip_tcp_script`` inserts rules into ``open`` and ``translated``.
+
 ``sent``, ``bridged``, ``delivered``: the base chains. ``sent`` runs before any address translation, and the
 other two run after the host has routed a packet, so the rules see the addresses that the container sees. The
 other chains return if a packet passes. The marks are for the tc filters of plan/barrier.py.
