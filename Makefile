@@ -1,4 +1,4 @@
-# `make help` lists the targets. They need only a Debian machine. CONTRIBUTING.md says which of them need root.
+# `make help` lists the targets. They need only a Debian machine. tests/README.md says which of them need root.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help

@@ -11,7 +11,7 @@ from sphinx.application import Sphinx
 project = "meshd"
 extensions = ["myst_parser"]
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs", "docs/**"]
+include_patterns = ["*.md", "docs", "docs/**", "tests", "tests/README.md"]
 myst_heading_anchors = 4
 suppress_warnings = ["misc.highlighting_failure"]  # Pygments knows Terraform's HCL, but not Nomad's
 smartquotes = False  # they would turn the two hyphens of an option into a dash

@@ -53,7 +53,9 @@ def test_every_command_line_is_understood(page: Path) -> None:
         assert only_named or understood(shlex.join(words)), line
 
 
-@pytest.mark.parametrize("page", sorted({*MANUAL, *ROOT.glob("*.md")}), ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page", sorted({*MANUAL, *ROOT.glob("*.md"), ROOT / "tests/README.md"}), ids=lambda page: page.name
+)
 def test_every_code_block_is_fenced_and_names_its_language(page: Path) -> None:
     for block in manual.blocks(page.read_text()):
         assert block.language, block.code

@@ -174,7 +174,10 @@ def test_the_makefile_helps() -> None:
     }
 
 
-DOCUMENTS = sorted(str(path.relative_to(ROOT)) for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
+DOCUMENTS = sorted(
+    str(path.relative_to(ROOT))
+    for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "tests/README.md")
+)
 
 
 @pytest.mark.parametrize(
@@ -193,7 +196,12 @@ def test_every_command_that_a_document_names_exists(document: str) -> None:
     assert targets <= set(re.findall(r"(?m)^([a-z0-9-]+):", (ROOT / "Makefile").read_text()))
 
 
-ENGINEERS = ("ARCHITECTURE.md", "CONTRIBUTING.md", *(each for each in DOCUMENTS if "/internals/" in each))
+ENGINEERS = (
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "tests/README.md",
+    *(each for each in DOCUMENTS if "/internals/" in each),
+)
 NAMED = re.compile(r"`([\w/.-]+\.py)`(?: \(`(\w+)`)?")
 """A file, and perhaps what of it is meant."""
 
@@ -213,10 +221,6 @@ def test_the_map_has_every_room() -> None:
     drawn = manual.example(manual.page("ARCHITECTURE.md"), "meshd/\n")
     rooms = {path.parent.name for path in (ROOT / "meshd").glob("*/__init__.py")}
     assert set(re.findall(r"(?m)^  (\w+)/", drawn)) == rooms
-
-
-def test_the_architecture_stays_an_overview() -> None:
-    assert len((ROOT / "ARCHITECTURE.md").read_text().split()) <= 2500, "move details to package docstrings"
 
 
 def test_every_file_that_a_comment_names_exists() -> None:

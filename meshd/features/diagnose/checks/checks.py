@@ -1,7 +1,7 @@
 """The causes for which packets can be lost on a leg (legs.py). No I/O.
 
 Every check runs on every leg, unless it names the parts of the way that it concerns. To add a cause, write a
-function with ``@check``, and record a case (CONTRIBUTING.md). Of a leg's equally certain faults, the one
+function with ``@check``, and record a case (tests/README.md). Of a leg's equally certain faults, the one
 whose check comes first in this file wins.
 """
 
