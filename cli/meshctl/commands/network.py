@@ -5,11 +5,12 @@ from typing import Any
 import click
 
 from meshctl import batch
+from meshctl.errors import Failed, NotFound
 from meshctl.group import SuggestingGroup, repeatable_option
 from meshctl.listing import LABELS, Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
-from meshctl.report import body_noting_if_existed, warn
+from meshctl.report import body_noting_if_existed, note, warn
 from meshctl.table import format_timestamp, key_value_lines, table
 
 NETWORKS = ListTable(
@@ -25,6 +26,27 @@ NETWORKS = ListTable(
     Column("INTERNAL", "internal", wide=True),
     Column("ENDPOINTS", "endpoints"),
     LABELS,
+)
+
+
+def _entry_owner(entry: Record) -> str | None:
+    """Name an entry's endpoint, or give its other purpose in parentheses, such as ``(service shop)``."""
+    if entry["purpose"] in ("endpoint", None):
+        return entry.get("name")
+    return f"({entry['purpose']} {entry['name']})" if entry["name"] else f"({entry['purpose']})"
+
+
+FDB_ENTRIES = ListTable(
+    Column("ENDPOINT", _entry_owner, cut=True),
+    Column("HOST", "host", cut=True),
+    Column("TUNNEL", "tunnel", cut=True),
+    Column("ENTRY", "entry"),
+    Column("DEVICE", "device", wide=True),
+    Column("MAC", "mac"),
+    Column("IP", "ip", cut=True),
+    Column("STATE", "state"),
+    Column("EXPECTED", "expected"),
+    quiet="MAC",
 )
 
 DRIVER = click.Choice(DRIVERS)
@@ -145,6 +167,37 @@ def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
 
 
 @network.command()
+@click.argument("name", type=NETWORK, metavar="NETWORK")
+@FDB_ENTRIES.command
+def fdb(invocation: Invocation, name: str) -> list[Record]:
+    """List a network's FDB and neighbour entries in this host's kernel.
+
+    An endpoint on another host has a `neighbour` entry for each IP address, which gives its MAC. Its `bridge`
+    entry sends frames for that MAC to the VXLAN device, and its `vxlan` entry sends them on to the tunnel
+    address of its host. A local endpoint has only a `bridge` entry.
+
+    STATE describes the entry, not the health of its endpoint or host:
+
+    \b
+    ok       the kernel has the entry that meshd wants
+    missing  meshd wants the entry, but the kernel lacks it
+    stale    the entry is no longer wanted, or differs from EXPECTED
+    foreign  another program added the entry
+
+    The exit status does not depend on these states. For a check in a script, use `meshctl diff`.
+    """
+    try:
+        entries = invocation.client.for_all_hosts().records("fdb", name)
+    except NotFound:
+        invocation.client.get("networks", name)  # raises NotFound if it is the network that is unknown
+        # Release 0.2.2161 and earlier lack the route.
+        raise Failed("this host's daemon is older than meshctl", "systemctl restart meshd") from None
+    if not entries:
+        note(f"this host has no endpoint on {name}, so its kernel needs no entries for that network")
+    return sorted(entries, key=_entry_order)
+
+
+@network.command()
 @click.argument("name", type=NETWORK)
 @click.option("--add-subnet", "add_subnets", type=CIDR, multiple=True, help=ADD_SUBNET)
 @click.option("--gateway", "gateways", type=IP, multiple=True, help="Gateway address of an added subnet.")
@@ -168,6 +221,12 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     It is not an error if a network does not exist.
     """
     batch.delete_each_and_exit(ctx, "networks", names)
+
+
+def _entry_order(entry: Record) -> tuple[object, ...]:
+    """Group entries by host and endpoint, in the order in which a packet uses them."""
+    owner = (entry["host"] or "", _entry_owner(entry) or "", entry["mac"])
+    return (entry["host"] is None, *owner, entry["entry"] != "neighbour", entry["entry"])
 
 
 def _inspect_lines(found: dict[str, Any]) -> list[str]:

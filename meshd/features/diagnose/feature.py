@@ -8,9 +8,10 @@ from meshd.core.state.store import Change
 from meshd.features.base import Feature
 from meshd.features.diagnose.context import CLOCK, DoctorContext, TraceContext
 from meshd.features.hosts import modulewatch
-from meshd.model import Endpoint, HostId, Kind
+from meshd.model import Endpoint, HostId, Kind, NetworkId
 from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.query import Handler
+from meshd.system.agent.singleflight import SingleFlightByKey
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
@@ -32,12 +33,20 @@ async def _stopped_container_routes() -> Sequence[Route]:
     return ROUTES
 
 
+@on_demand
+async def _fdb_routes() -> Sequence[Route]:
+    from meshd.features.diagnose.fdb import ROUTES
+
+    return ROUTES
+
+
 class DiagnoseFeature(Feature):
     """Examines this host and the paths to other hosts."""
 
     routes = (
         DeferredHandlers(("/v1/diff", "/v1/doctor", "/v1/paths", "/v1/trace", "/v1/ping"), _load_routes),
         DeferredHandlers(("/v1/stopped",), _stopped_container_routes),
+        DeferredHandlers(("/v1/fdb",), _fdb_routes),
     )
 
     def __init__(self, examiner: DoctorContext, context: TraceContext) -> None:
@@ -47,6 +56,7 @@ class DiagnoseFeature(Feature):
         self.tables: Tables = self.cluster
         self.reconciler, self.kernel = self.cluster.reconciler, self.cluster.kernel
         self.removals: dict[HostId, float] = {}  # when each host last removed a Docker container's endpoint
+        self.fdb_listings = SingleFlightByKey(self._encode_fdb_entries)
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' queries, and check the host's kernel modules."""
@@ -72,6 +82,12 @@ class DiagnoseFeature(Feature):
 
     async def _clock(self, _: None) -> int:
         return self.cluster.clock.wall_ms()
+
+    @on_demand
+    async def _encode_fdb_entries(self, network: NetworkId) -> bytes:
+        from meshd.features.diagnose.fdb import encode_entries
+
+        return await encode_entries(self.cluster, network)
 
     @on_demand
     async def _doctor_handlers(self) -> list[Handler]:

@@ -49,6 +49,11 @@ ENDPOINT = {
 }  # fmt: skip
 FINDING = {"object": str, "what": str, "why": str}
 DIFF = {"in_sync": bool, "missing": [FINDING], "stale": [FINDING], "foreign": [FINDING]}
+FDB_ENTRY = {
+    "state": {"ok", "missing", "stale", "foreign"}, "entry": {"vxlan", "bridge", "neighbour"}, "device": str, "mac": MAC,
+    "ip": (IP, NULL), "tunnel": (IP, NULL), "purpose": {"endpoint", "service", "flood", None}, "name": (str, NULL),
+    "host": (str, NULL), "expected": (str, NULL),
+}  # fmt: skip
 EVENT = {"time": NUMBER[:2], "kind": re.compile(r"[a-z]+(-[a-z]+)*")}
 SETTING = {"key": str, "value": object, "source": str, "next": object, "change": {"reload", "restart"}}
 JOINING = {"token": TOKEN, "join": re.compile(rf"meshctl join {TOKEN.pattern}")}
@@ -67,6 +72,7 @@ COMMANDS: dict[str, Any] = {
     "network inspect bridge": DETAIL,
     "network inspect none": DETAIL,
     "network inspect host": DETAIL,
+    "network fdb shaped": [FDB_ENTRY],
     "endpoint ls": [ENDPOINT],
     "endpoint ls --network shaped --host host1": [ENDPOINT],
     "endpoint ls --host {host}": [ENDPOINT],
@@ -107,6 +113,7 @@ ROUTES = {
     "/v1/endpoints?network=shaped&host=host1": [ENDPOINT],
     "/v1/endpoints/{endpoint}": ENDPOINT,
     "/v1/diff": DIFF,
+    "/v1/fdb/shaped": [FDB_ENTRY],
     "/v1/version": {"version": str},
     "/v1/token": {"seeds": [str], "key": str, "v6": [CIDR]},
     "/healthz": {"ready": {True}},
@@ -116,6 +123,8 @@ FAULTS = {
     "GET /v1/nothing": (404, "not-found"),
     "GET /v1/networks/nothing": (404, "not-found"),
     "GET /v1/networks/": (404, "not-found"),
+    "GET /v1/fdb/nothing": (404, "not-found"),
+    "GET /v1/fdb/host": (400, "bad-request"),
     "GET /v1/endpoints/nothing": (404, "not-found"),
     "GET /v1/endpoints?network=nothing": (404, "not-found"),
     "GET /v1/endpoints?host=nothing": (404, "not-found"),

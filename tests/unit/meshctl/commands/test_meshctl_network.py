@@ -120,6 +120,38 @@ def test_inspect_shows_who_owns_which_block(daemon, meshctl):
     assert lines[-4:] == ["", "BLOCK        OWNER  FREE", "10.1.0.0/26  host1  60", "10.1.1.0/26  host2  0"]
 
 
+def test_fdb_groups_entries_by_host_and_names_their_purpose(daemon, meshctl):
+    blank = dict.fromkeys(("ip", "tunnel", "purpose", "name", "host", "expected"))
+    entry = blank | {"state": "ok", "entry": "vxlan", "device": "mv1", "mac": "m"}
+    db = entry | {"purpose": "endpoint", "name": "db", "host": "host2"}
+    entries = [
+        entry | {"state": "foreign"},
+        db | {"state": "stale", "tunnel": "192.0.2.9", "expected": "dst 192.0.2.2"},
+        entry | {"entry": "neighbour", "purpose": "service", "name": "shop", "ip": "10.1.0.9"},
+        db | {"entry": "neighbour", "state": "missing", "ip": "10.1.0.2"},
+        entry | {"purpose": "flood", "host": "host2"},
+    ]
+    daemon.answers["GET /v1/fdb/blue"] = (200, entries)
+    result = meshctl("network", "fdb", "blue")
+    assert result.exit_code == 0
+    assert result.stdout.splitlines() == [
+        "ENDPOINT        HOST   TUNNEL     ENTRY      MAC  IP        STATE    EXPECTED",
+        "(flood)         host2  -          vxlan      m    -         ok       -",
+        "db              host2  -          neighbour  m    10.1.0.2  missing  -",
+        "db              host2  192.0.2.9  vxlan      m    -         stale    dst 192.0.2.2",
+        "-               -      -          vxlan      m    -         foreign  -",
+        "(service shop)  -      -          neighbour  m    10.1.0.9  ok       -",
+    ]
+
+
+def test_fdb_tells_an_older_daemon_from_an_unknown_network(daemon, meshctl):
+    daemon.answers["GET /v1/fdb/blue"] = (404, {"error": "no such path: /v1/fdb/blue"})
+    daemon.answers["GET /v1/networks/blue"] = (200, MADE)
+    assert "daemon is older than meshctl" in meshctl("network", "fdb", "blue").stderr
+    daemon.answers["GET /v1/networks/blue"] = (404, {"error": "no network blue"})
+    assert meshctl("network", "fdb", "blue").stderr == "error: no network blue\n"
+
+
 def test_rm_prints_nothing_for_people_and_the_answer_as_json(daemon, meshctl):
     daemon.answers["DELETE /v1/networks/blue"] = (200, {"removed": True})
     assert meshctl("network", "rm", "blue").stdout == ""
