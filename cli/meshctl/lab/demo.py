@@ -144,6 +144,17 @@ class Demo:
             f"every host's kernel has the FDB entries of all endpoints after {_ms_since(began)}"
         )
 
+    def entries(self) -> None:
+        """From the gossip, host1 has built FDB and neighbour entries that lead to the other hosts."""
+        command = ("network", "fdb", "blue")
+        entries = self.meshctl(self.first, *command)
+        for line in self.first.meshctl(*command).stdout.splitlines():
+            self.story.show_result(line)
+        expect(all(entry["state"] == "ok" for entry in entries), "every entry is ok")
+        tunnels = {entry["name"]: entry["tunnel"] for entry in entries if entry["entry"] == "vxlan"}
+        expected = {"db": self.second.address, "cache": self.third.address}
+        expect(tunnels == expected, f"the VXLAN device's entries are {expected}, not {tunnels}")
+
     def reach(self) -> None:
         """The endpoints reach each other as if they shared a switch, without losing the first packet."""
         self.ping_all("web", "db", "cache")
@@ -355,8 +366,8 @@ class Demo:
 
 # Each step's docstring is printed as its title.
 STEPS = (
-    Demo.members, Demo.overlay, Demo.reach, Demo.run_command, Demo.service, Demo.policy, Demo.bridge,
-    Demo.repair, Demo.crash, Demo.expel, Demo.down,
+    Demo.members, Demo.overlay, Demo.entries, Demo.reach, Demo.run_command, Demo.service, Demo.policy,
+    Demo.bridge, Demo.repair, Demo.crash, Demo.expel, Demo.down,
 )  # fmt: skip
 
 
