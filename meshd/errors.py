@@ -14,8 +14,6 @@ class MeshdError(Exception):
 
     # A stable, kebab-case identifier for programs.
     code = "failed"
-    reason = ""  # a narrower identifier, where a program must tell errors with the same code apart
-    host = ""  # the name of the host that causes the error, if ``reason`` provides for one
 
     def __init__(
         self,
@@ -62,9 +60,7 @@ class Conflict(MeshdError):
 
 
 class SubnetOverlap(Conflict):
-    """A subnet overlaps another network, or a route of ``host``. Nothing was changed."""
-
-    reason = "subnet-overlap"
+    """A subnet overlaps another network, or a route of the host named ``host``. Nothing was changed."""
 
     def __init__(self, what: str, hint: str, host: str) -> None:
         super().__init__(what, hint)

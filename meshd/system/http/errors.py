@@ -2,7 +2,7 @@
 
 import msgspec
 
-from meshd.errors import MeshdError
+from meshd.errors import MeshdError, SubnetOverlap
 from meshd.system.http.exchange import Response
 
 STATUS: dict[str, int] = {
@@ -67,5 +67,7 @@ def error_response(error: MeshdError) -> Response:
     """Build an error response. Each message is collapsed to one line, even if it quotes a kernel or peer."""
     what, hint, *lines = (" ".join(text.split()) for text in (error.what, error.hint, *error.lines))
     headers = (("Allow", ", ".join(error.allowed)),) if isinstance(error, WrongMethod) else ()
-    body = ErrorBody(what, hint, error.code, lines, [*error.choices], error.reason, error.host)
+    body = ErrorBody(what, hint, error.code, lines, [*error.choices])
+    if isinstance(error, SubnetOverlap):
+        body = msgspec.structs.replace(body, reason="subnet-overlap", host=error.host)
     return Response(STATUS.get(error.code, 500), msgspec.json.encode(body) + b"\n", headers=headers)
