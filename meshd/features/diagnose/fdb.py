@@ -152,7 +152,7 @@ def _packed_mac(text: str) -> bytes:
 async def encode_entries(cluster: Cluster, network: NetworkId) -> bytes:
     """Read the kernel, and return a network's entries as one line of JSON. Raises KernelError."""
     await cluster.reconciler.settled()
-    view = cluster.view().frozen()
+    view = cluster.reconciler.view_with_attaches().frozen()
     dump = await cluster.reconciler.in_kernel_thread(cluster.kernel.dump, view.cluster)
     host_names = {host: cluster.host_name(host) for host in view.hosts}
 

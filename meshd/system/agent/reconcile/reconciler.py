@@ -260,7 +260,7 @@ class Reconciler:
             return False
         return self._view().endpoints.get(id_) == attach.endpoint
 
-    def _view_with_attaches(self) -> View:
+    def view_with_attaches(self) -> View:
         """Return the cluster state, plus the endpoints that are being attached and have no record yet."""
         view = self._view()
         if not self._attaches:
@@ -356,7 +356,7 @@ class Reconciler:
         while True:
             await self.settled()
             scheduled = self._changes.scheduled
-            view = self._view_with_attaches().frozen()
+            view = self.view_with_attaches().frozen()
             findings = await self.in_kernel_thread(self._writer.inspect, view, self._desired_tunnel())
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), findings)
             await self.in_kernel_thread(self._forwarding.add_findings, findings)
@@ -418,7 +418,7 @@ class Reconciler:
     async def _apply_changes(self) -> None:
         batch = self._changes.take()
         deletions = self._deletions_allowed()
-        view = self._view_with_attaches()
+        view = self.view_with_attaches()
         if batch.networks or batch.everything:
             view = view.frozen()
         else:
@@ -473,7 +473,7 @@ class Reconciler:
         is_first = not self._comparisons.has_run
         self._comparisons.begin(now)
         self._listener.reset_for_comparison()
-        view = self._view_with_attaches().frozen()
+        view = self.view_with_attaches().frozen()
         protected = set(self._protected)
         if deletions:
             self._rulesets.review_pre_restart_elements()
