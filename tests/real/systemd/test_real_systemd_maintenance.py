@@ -116,8 +116,12 @@ def never_denied(host, *containers):
         assert answers.keys() <= {right[name], "SERVFAIL", "TimeoutError"}
 
 
+def helper_pids(host):
+    return host.sh("pgrep -f -- '--docker-name[s]$'", check=False).split()
+
+
 def helpers(host):
-    return int(host.sh("pgrep -cf -- '--docker-name[s]$'", check=False))
+    return len(helper_pids(host))
 
 
 def test_docker_and_other_containers_keep_their_names_while_meshd_restarts(host, packages):
@@ -166,8 +170,11 @@ def test_docker_containers_keep_their_names_in_a_rollback_and_the_upgrade_after_
 
 def test_upgrade_from_the_last_release_works_while_its_root_helpers_run(host, packages):
     """The helpers outlive the files that they were started from."""
+    (newer,) = helper_pids(host)
     install(host, released_deb(releases.ALL[-1]))
-    wait_for("the newer helper to exit", lambda: helpers(host) == 1, SOON_S)
+    wait_for(
+        "the release's own helper", lambda: helpers(host) == 1 and newer not in helper_pids(host), SOON_S
+    )
     host.sh("meshctl client add blue phone")
     clients = host.sh("systemctl show -p MainPID meshd-clients")
     with never_denied(host, "api", "db"):
