@@ -19,7 +19,7 @@ from meshd.core.state.networks.request import (
     taken_prefixes,
     why_unusable,
 )
-from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
+from meshd.errors import BadRequest, Conflict, MeshdError, SubnetOverlap, Unavailable
 from meshd.model import HostFacts, Item, Kind, Network, Removed, Subnet, Version
 
 ID, A, B = b"N" * 16, b"A" * 16, b"B" * 16
@@ -179,7 +179,7 @@ REFUSED = [
      "parent eth7 is used in macvlan mode bridge by network yard"),
     (LAN | {"parent": "eth7", "driver": "ipvlan"}, Conflict,
      "parent eth7 is used in macvlan mode bridge by network yard"),
-    (LAN | {"subnets": ("10.44.0.0/25",)}, Conflict, "subnet 10.44.0.0/25 overlaps network yard (10.44.0.0/24)"),
+    (LAN | {"subnets": ("10.44.0.0/25",)}, SubnetOverlap, "subnet 10.44.0.0/25 overlaps network yard (10.44.0.0/24)"),
     (LAN | {"vni": 9}, BadRequest, "a macvlan network has no vni"),
     (LAN | {"options": {"default-route": "maybe"}}, BadRequest, "option default-route cannot be 'maybe'"),
     ({"options": {"check-subnet": "no"}}, BadRequest, "unknown option 'check-subnet' of an overlay network"),
@@ -200,10 +200,10 @@ REFUSED = [
     ({"vni": 77}, Conflict, "vni 77 is used by network blue"),
     ({"mtu": 1400}, BadRequest, "mtu 1400 does not fit: host2's underlay has 1400 bytes, of which VXLAN takes 50"),
     ({"mtu": 1000, "ipv6": True}, BadRequest, "mtu 1000 is too small: IPv6 (RFC 8200) needs 1280"),
-    ({"subnets": ("172.20.1.0/24",)}, Conflict, "subnet 172.20.1.0/24 overlaps network blue (172.20.0.0/16)"),
-    ({"subnets": ("172.0.0.0/8",)}, Conflict, "subnet 172.0.0.0/8 overlaps network blue (172.20.0.0/16)"),
-    ({"subnets": ("10.0.3.0/24",)}, Conflict, "subnet 10.0.3.0/24 overlaps route 10.0.0.0/16 of host2"),
-    ({"subnets": ("192.168.0.0/25",)}, Conflict,
+    ({"subnets": ("172.20.1.0/24",)}, SubnetOverlap, "subnet 172.20.1.0/24 overlaps network blue (172.20.0.0/16)"),
+    ({"subnets": ("172.0.0.0/8",)}, SubnetOverlap, "subnet 172.0.0.0/8 overlaps network blue (172.20.0.0/16)"),
+    ({"subnets": ("10.0.3.0/24",)}, SubnetOverlap, "subnet 10.0.3.0/24 overlaps route 10.0.0.0/16 of host2"),
+    ({"subnets": ("192.168.0.0/25",)}, SubnetOverlap,
      "subnet 192.168.0.0/25 overlaps route 192.168.0.0/24 of host1"),
     ({"subnets": ("172.16.0.5/24",)}, BadRequest, "subnet 172.16.0.5/24 has host bits set"),
     ({"subnets": ("172.16.0.0/24",), "gateways": ("172.17.0.1",)}, BadRequest,
