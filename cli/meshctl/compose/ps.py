@@ -1,6 +1,8 @@
 """``meshctl compose ps``."""
 
+import time
 from collections import Counter
+from collections.abc import Iterator
 from typing import Any
 
 import click
@@ -21,6 +23,7 @@ CONTAINERS = ListTable(
     Column("STATE", survey.describe_container_state),
     Column("DATA", "data_host"),
     Column("DIFFERS", "differs"),
+    Column("REVISION", "revision"),
 )
 NO_CONTAINER = {"name": "", "image": "", "health": "", "exit_code": 0}
 
@@ -33,7 +36,8 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
 
     A service is "missing" if the placement gives it a host on which it has no container. DATA is the
     host that has the service's data. DIFFERS says how a replica differs from the others: in its image,
-    environment, settings, or files (configs and secrets).
+    environment, settings, or files (configs and secrets). REVISION is the number of the last deployment
+    that the host has installed.
     """
     me = host_name(invocation, changing=False)
     project = Selection.of(click.get_current_context()).locate()[0].read()
@@ -75,8 +79,10 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
         if not any(each["service"] == name for each in found):
             state = "unknown" if location["host"] in now.silent() else "missing"
             found.append({"host": location["host"], "service": name, "state": state} | NO_CONTAINER)
+    numbers = {host: each.number for host, each in now.revisions().items()}
     for each in found:
         each.setdefault("differs", [])
+        each["revision"] = numbers.get(each["host"])
         each["data_host"] = now.data.get(each["service"], {}).get("host", "")
         if each["name"] and each["data_host"] not in ("", each["host"]):
             note(f"{each['name']} on {each['host']} is a second copy: the data is on {each['data_host']}")
@@ -85,7 +91,29 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
             f"the replicas of {format_names(differing)} differ; "
             "run meshctl compose up --all on the host that has the right files and images"
         )
+    for line in describe_revision(now):
+        note(line)
     return sorted(found, key=lambda each: (each["service"], each["host"], each["name"]))
+
+
+def describe_revision(now: survey.Survey) -> Iterator[str]:
+    """Describe the latest revision, and name the hosts that run containers without it."""
+    revisions = now.revisions()
+    if not revisions:
+        return
+    latest = max(revisions.values(), key=lambda each: (each.number, each.time_ms, not each.complete))
+    when = time.strftime("%Y-%m-%d %H:%M", time.localtime(latest.time_ms / 1000))
+    if latest.complete:
+        yield f"revision {latest.number} was deployed from {latest.origin} at {when}"
+    else:
+        yield (
+            f"revision {latest.number} was started from {latest.origin} at {when}, and is incomplete; "
+            "to finish it: meshctl compose up --all; to go back: meshctl compose rollback"
+        )
+    for host, each in revisions.items():
+        if each.id != latest.id and now.containers(host):
+            which = "another" if each.number == latest.number else "the older"
+            yield f"{host} has {which} revision {each.number}"
 
 
 def differing_aspects(now: survey.Survey, container: Record) -> list[str]:

@@ -3,12 +3,24 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
+import msgspec
+
 from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.listing import Record
 
 LIVE = ("running", "restarting", "paused")  # the states of a container that may write to its volumes
 UNREACHABLE = "it is unreachable"  # the daemon's reason why a host that is down cannot be asked
+
+
+class RevisionSummary(msgspec.Struct, frozen=True):
+    """The part of a host's last revision that its daemon reports."""
+
+    number: int
+    id: str
+    origin: str  # the host from which it was deployed
+    time_ms: int
+    complete: bool
 
 
 class Survey(NamedTuple):
@@ -35,6 +47,14 @@ class Survey(NamedTuple):
     def running(self, host: str) -> set[str]:
         """Return the services that run on a host."""
         return {each["service"] for each in self.containers(host) if each["state"] in LIVE}
+
+    def revisions(self) -> dict[str, RevisionSummary]:
+        """Return the revision of each host that reports one."""
+        return {
+            host: msgspec.convert(answer["revision"], RevisionSummary)
+            for host, answer in self.hosts.items()
+            if answer.get("revision")
+        }
 
     def silent(self) -> dict[str, str]:
         """Return a sentence about each host that could not be asked."""

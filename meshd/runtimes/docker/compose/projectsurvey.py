@@ -4,6 +4,7 @@ import os
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 import trio
@@ -38,6 +39,16 @@ COMPARE = QueryParameter("compare", "1 fills in the containers' variants.", SWIT
 StartHelper = Callable[[], Awaitable[HelperLink | None]]
 
 
+class ComposeRevision(msgspec.Struct, frozen=True):
+    """The last deployment that a host has installed. ``origin`` is the host on which it was started."""
+
+    number: int
+    id: str
+    origin: str
+    time_ms: Annotated[int, msgspec.Meta(ge=0, lt=1 << 47)]
+    complete: bool
+
+
 class ComposeHost(msgspec.Struct, frozen=True):
     """One host's part of a Compose project.
 
@@ -46,7 +57,8 @@ class ComposeHost(msgspec.Struct, frozen=True):
     `meshctl compose` recorded them. ``bridges`` has those of the requested networks that are Docker's own
     bridges, and ``folders`` those of the requested paths that have files. ``guards_data`` is false if the
     host's version reports neither, and does not keep calls away from second copies. ``last_services`` has
-    the services that last ran on a host that could not be asked.
+    the services that last ran on a host that could not be asked. ``revision`` is null if the host has no
+    readable revision, or its version reports none.
     """
 
     host: str
@@ -58,6 +70,7 @@ class ComposeHost(msgspec.Struct, frozen=True):
     folders: dict[str, FolderDigest | None] = {}
     guards_data: bool = False
     last_services: list[str] = []
+    revision: ComposeRevision | None = None
 
 
 class ComposeProject(msgspec.Struct, frozen=True):
@@ -143,9 +156,26 @@ async def describe_local_project(
     attached = _attached_container_ids(cluster, found)
     containers = [msgspec.structs.replace(each, meshd=each.id in attached) for each in found.containers]
     containers.sort(key=lambda each: each.name)
+    revision = await trio.to_thread.run_sync(_read_revision, question.project)
     return ComposeHost(
-        name, "", containers, found.volumes, data, found.bridges, found.folders, guards_data=True
+        name,
+        "",
+        containers,
+        found.volumes,
+        data,
+        found.bridges,
+        found.folders,
+        guards_data=True,
+        revision=revision,
     )
+
+
+def _read_revision(project: str) -> ComposeRevision | None:
+    try:
+        text = files.read(Path(COMPOSE_DIR, f"{project}.revision.json"))
+        return None if text is None else msgspec.json.decode(text, type=ComposeRevision)
+    except (StateError, ValueError):
+        return None
 
 
 def _read_data_file(project: str) -> list[str]:

@@ -38,6 +38,8 @@ def _describe(path: str) -> dict[str, FolderDigest | None]:
     if not os.path.exists(path):
         return {}
     try:
+        if os.path.isfile(path) and not os.path.getsize(path):  # as after `touch acme.json`
+            return {}
         entries = sorted(itertools.islice(_walk(f"{path}/" if os.path.isdir(path) else path), ENTRIES_MAX))
     except (OSError, RecursionError):  # a database closes its folder to other users
         return {path: None}

@@ -36,7 +36,7 @@ class ProjectQuery(msgspec.Struct, frozen=True):
     volumes: Annotated[list[VolumeName], msgspec.Meta(max_length=200)] = []  # so that it fits in a query
     networks: Annotated[list[str], msgspec.Meta(max_length=200)] = []  # asks which are Docker's own bridges
     folders: Annotated[list[AbsolutePath], msgspec.Meta(max_length=200)] = []  # asks which have files
-    compare: bool = False  # asks for the containers' variants
+    compare: bool = False  # asks for the containers' variants, and the names of their images
 
 
 class ComposeMount(msgspec.Struct, frozen=True):
@@ -142,15 +142,18 @@ async def read_project_inventory(path: str, question: ProjectQuery) -> ProjectIn
     found.folders.update(await describe_folders(question.folders))
     if question.compare:
         with trio.move_on_after(engine.ANSWER_S / 2):  # Docker does not describe a container that is stuck
-            for container in found.containers:
+            for index, container in enumerate(found.containers):
                 with contextlib.suppress(engine.EngineResponseError):  # the container or its image is gone
-                    container.variants.update(await _digest_container(path, container.id))
+                    details = await engine.get(path, f"/containers/{container.id}/json", _ContainerDetails)
+                    # Docker lists an image's id once the name leads to another image.
+                    name = details.Config.get("Image") or container.image
+                    found.containers[index] = msgspec.structs.replace(container, image=name)
+                    found.containers[index].variants.update(await _digest_container(path, details))
     return found
 
 
-async def _digest_container(path: str, container_id: str) -> dict[str, str]:
+async def _digest_container(path: str, container: _ContainerDetails) -> dict[str, str]:
     """Return digests that, unlike Compose's hash and an image's id, are equal for equal replicas."""
-    container = await engine.get(path, f"/containers/{container_id}/json", _ContainerDetails)
     image = await engine.get(path, f"/images/{container.Image}/json", _ImageDetails)
     inherited = _comparable_settings(image.Config or {})
     own = {

@@ -1,13 +1,14 @@
-"""The replicas that `compose ps` marks as different, from Docker's answers to the column."""
+"""What `compose ps` says about differing replicas, images and revisions."""
 
 import json
+import time
 
 import msgspec
 import pytest
 
 from meshctl.compose.files import inputdigests
 from meshctl.compose.model.survey import Survey
-from meshctl.compose.ps import differing_aspects
+from meshctl.compose.ps import describe_revision, differing_aspects
 from meshd.runtimes.docker.helper import engine
 from tests.support.api_site import Site
 
@@ -20,7 +21,7 @@ def survey(monkeypatch):
         async def fetch(socket, what):
             replica = replicas[int(socket)]
             if what.startswith("/containers/json"):
-                return b'[{"Id": "a"}]'
+                return b'[{"Id": "a", "Image": "sha256:12ab"}]'
             if what.startswith("/containers/"):
                 return json.dumps({"Image": socket, "Config": replica}).encode()
             if replica.get("gone"):
@@ -75,3 +76,38 @@ async def test_the_response_does_not_depend_on_a_secret(survey):
         return {"Env": [f"PASSWORD={secret}"], "Cmd": [secret], "Labels": {inputdigests.LABEL: secret}}
 
     assert await survey(replica("a"), replica("b")) == await survey(replica("c"), replica("d"))
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
+async def test_an_image_keeps_its_name_after_the_tag_has_moved(survey, is_gone):
+    now = await survey({"Image": "shop-api", "gone": is_gone})
+    assert now.containers("host1")[0]["image"] == "shop-api"
+
+
+def host_at(number, *, containers=True, **changes):
+    noon = int(time.mktime((2027, 1, 3, 12, number, 0, 0, 0, -1))) * 1000
+    revision = {"number": number, "id": f"id{number}", "origin": "host1", "time_ms": noon, "complete": True}
+    return {"containers": [{"service": "api"}] if containers else [], "revision": revision | changes}
+
+
+def notes(*hosts):
+    return [*describe_revision(Survey({f"host{at}": each for at, each in enumerate(hosts, 1)}, {}))]
+
+
+def test_hosts_without_a_revision_or_with_an_older_daemon_get_no_note():
+    assert notes({"revision": None}, {}) == []
+
+
+def test_a_host_that_is_behind_is_named_only_if_it_has_containers():
+    assert notes(host_at(6), host_at(7), host_at(5, containers=False), host_at(7, id="x", time_ms=0)) == [
+        "revision 7 was deployed from host1 at 2027-01-03 12:07",
+        "host1 has the older revision 6",
+        "host4 has another revision 7",
+    ]
+
+
+def test_a_revision_that_is_incomplete_on_one_host_names_both_ways_out():
+    (said,) = notes(host_at(7), host_at(7, complete=False))
+    assert all(
+        each in said for each in ("incomplete", "meshctl compose up --all", "meshctl compose rollback")
+    )

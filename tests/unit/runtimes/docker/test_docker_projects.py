@@ -24,6 +24,7 @@ from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
 MAC = "02:00:00:00:00:07"
+REVISION = {"number": 7, "id": "9f2c", "origin": "host1", "time_ms": 1800000000000, "complete": True}
 
 
 @pytest.fixture
@@ -138,7 +139,8 @@ async def test_only_root_learns_which_paths_have_files(listed, tmp_path):
     for name in ("new/.gitkeep", "a,b/rows"):
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).touch()
-    paths = [str(tmp_path / name) for name in ("a,b", "a,b/rows", "new", "missing")]
+    (tmp_path / "a,b/rows").write_text("1")
+    paths = [str(tmp_path / name) for name in ("a,b", "a,b/rows", "new", "new/.gitkeep", "missing")]
     query = "folders=" + "\n".join(paths)
     found = (await survey(new_site(2), query))[1]["folders"]
     assert [*found] == paths[:2]
@@ -153,6 +155,22 @@ async def test_only_root_learns_which_paths_have_files(listed, tmp_path):
 async def test_a_damaged_data_file_is_an_error(listed, tmp_path, content):
     (tmp_path / "shop.data.json").write_bytes(content)
     assert "shop.data.json is not" in (await survey(new_site()))[0]["error"]
+
+
+async def test_each_host_reports_only_the_summary_of_its_revision(listed, tmp_path):
+    site = new_site(2)
+    assert [each["revision"] for each in await survey(site)] == [None, None]
+    (tmp_path / "shop.revision.json").write_text(json.dumps(REVISION | {"later": "key"}))
+    assert [each["revision"] for each in await survey(site)] == [REVISION, REVISION]
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"{}", b'{"id": "\xff"}', json.dumps(REVISION | {"time_ms": 10**18}).encode()]
+)
+async def test_a_damaged_revision_counts_as_none(listed, tmp_path, content):
+    (tmp_path / "shop.revision.json").write_bytes(content)
+    (found,) = await survey(new_site())
+    assert (found["error"], found["revision"]) == ("", None)
 
 
 @pytest.mark.parametrize("name", ["..", "Shop", "shop\n", "a" * 241])
