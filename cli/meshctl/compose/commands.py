@@ -8,10 +8,10 @@ import click
 
 from meshctl import dockercli
 from meshctl.compose import logs, ps
-from meshctl.compose.checks import checks
-from meshctl.compose.deploy import images
+from meshctl.compose.checks import checks, renames
+from meshctl.compose.deploy import fetching, images, revisions, steps
 from meshctl.compose.deploy.deployment import Deployment, take_down
-from meshctl.compose.files import override
+from meshctl.compose.files import inputmounts, override
 from meshctl.compose.files.selection import Selection, host_name, project_options
 from meshctl.compose.local import dryrun, interrupts, locations, lock, teardown
 from meshctl.compose.local.rollout import Rollout
@@ -19,7 +19,8 @@ from meshctl.compose.model import placement, plan
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.remote import hosts, worker
-from meshctl.group import SuggestingGroup, repeatable_option
+from meshctl.errors import WrongUsage
+from meshctl.group import SuggestingGroup, combine_options, repeatable_option
 from meshctl.listing import Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, WORD
@@ -28,6 +29,38 @@ from meshctl.report import note
 LOCK_S = 300.0  # how long `down` waits for a deployment
 ALL_HOSTS = click.option(
     "--all", "all_hosts", is_flag=True, help="Do this on all of the project's hosts, over ssh."
+)
+OVERWRITE = repeatable_option(
+    "--overwrite",
+    type=click.Path(readable=False),
+    metavar="PATH",
+    text="Confirm that edits to a file, or below a folder, are replaced or deleted.",
+)
+deployment_options = combine_options(
+    click.option(
+        "--dry-run", is_flag=True, help="Check the placement and print the plan, but change nothing."
+    ),
+    click.option(
+        "--timeout",
+        type=DURATION,
+        default="5m",
+        show_default=True,
+        help="How long to wait for each dependency, job or replica.",
+    ),
+    repeatable_option(
+        "--copied",
+        type=WORD,
+        metavar="VOLUME",
+        text="Confirm that a volume or folder was copied to its new place.",
+    ),
+    repeatable_option(
+        "--abandon",
+        type=WORD,
+        metavar="VOLUME",
+        text="Confirm that a service goes on without its former data, which is not deleted.",
+    ),
+    OVERWRITE,
+    click.option("--no-drain", is_flag=True, help="Replace replicas at once, even if requests are lost."),
 )
 
 
@@ -45,26 +78,7 @@ def compose(**_: Any) -> None:
 @compose.command()
 @project_options
 @ALL_HOSTS
-@click.option("--dry-run", is_flag=True, help="Check the placement and print the plan, but change nothing.")
-@click.option(
-    "--timeout",
-    type=DURATION,
-    default="5m",
-    show_default=True,
-    help="How long to wait for each dependency, job or replica.",
-)
-@repeatable_option(
-    "--copied",
-    type=WORD,
-    metavar="VOLUME",
-    text="Confirm that a volume or folder was copied to its new place.",
-)
-@repeatable_option(
-    "--abandon",
-    type=WORD,
-    metavar="VOLUME",
-    text="Confirm that a service goes on without its former data, which is not deleted.",
-)
+@deployment_options
 @repeatable_option(
     "--recreate", type=WORD, metavar="SERVICE", text="Recreate a service even if it is unchanged."
 )
@@ -82,7 +96,6 @@ def compose(**_: Any) -> None:
     envvar="COMPOSE_REMOVE_ORPHANS",
     help="Remove the containers of services that the project no longer has.",
 )
-@click.option("--no-drain", is_flag=True, help="Replace replicas at once, even if requests are lost.")
 @click.option(
     "-d", "--detach", is_flag=True, expose_value=False, help="Run in the background, as is always done."
 )
@@ -91,7 +104,8 @@ def up(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
     """Start or update the project, on this host or on all.
 
     With --all, it checks all hosts, brings them the project's files and images, starts the services in the
-    order of depends_on, and updates replicas in turn. You need ssh to the hosts, as root or with sudo.
+    order of depends_on, and updates replicas in turn. Each change is a numbered revision. You need ssh to the
+    hosts, as root or with sudo.
 
     Without --all, it starts only this host's part, and waits up to --timeout for dependencies on other hosts.
     Copy the files yourself, and run it on each host, starting with the one that the others depend on, such
@@ -100,26 +114,38 @@ def up(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
     A project that already runs is taken over with its volumes. A placement that would split data, or move a
     service away from it, is refused before anything changes.
     """
-    options = UpOptions(**{name: flags[name] for name in UpOptions.__struct_fields__})
+    options = _up_options(flags)
+    if options.overwrite and not options.all_hosts:
+        raise WrongUsage("--overwrite needs --all, because only that copies files")
     run = _up_on_all_hosts if options.all_hosts else _up_on_this_host
     run(ctx.obj, Selection.of(ctx), options, dry_run=dry_run)
+
+
+def _up_options(flags: Record) -> UpOptions:
+    return UpOptions(**{name: flags[name] for name in flags.keys() & UpOptions.__struct_fields__})
 
 
 def _up_on_all_hosts(
     invocation: Invocation, selection: Selection, options: UpOptions, *, dry_run: bool
 ) -> None:
     with hosts.connect(invocation.socket, selection) as group:
-        name = group.project.name
-        deployment = Deployment(group, options)
-        if dry_run:
-            lines = [f"{host}: {step}" for host, step in deployment.describe()]
-            result: Record = {"steps": lines}
-        else:
-            deployment.run()
-            lines = [_describe_result(name, *each) for each in deployment.starting.items()]
-            result = {
-                "hosts": [{"host": host, "services": names} for host, names in deployment.starting.items()]
-            }
+        group.origin.call(steps.check_name, options, selection.name)
+        _deploy(invocation, group, Deployment(group, options), dry_run=dry_run)
+
+
+def _deploy(invocation: Invocation, group: hosts.Group, deployment: Deployment, *, dry_run: bool) -> None:
+    name = group.project.name
+    if dry_run:
+        lines = [f"{host}: {step}" for host, step in deployment.describe()]
+        result: Record = {"steps": lines}
+    else:
+        deployment.run()
+        lines = [_describe_result(name, *each) for each in deployment.starting.items()]
+        result = {
+            "hosts": [{"host": host, "services": names} for host, names in deployment.starting.items()],
+            "revision": deployment.revisions.number,
+        }
+    group.disconnect()  # the workers' last lines come first
     invocation.emit({"project": name} | result, lambda: lines)
 
 
@@ -133,16 +159,20 @@ def _up_on_this_host(
     override.check_loader_is_used(command)
     project = command.read()
     checks.check_options(project, options)
+    classes = inputmounts.classify(project, placed)
     if dry_run:
         made = checks.make_plan(client, me, project, placed, options)
-        steps = [*dryrun.describe_plan(made, plan.plan_load_balancing(client, made))]
-        invocation.emit({"project": project.name, "host": me, "steps": steps}, lambda: steps)
+        renames.check(command, project, options, selection.name)
+        lines = inputmounts.describe(classes)
+        lines += dryrun.describe_plan(made, plan.plan_load_balancing(client, made))
+        invocation.emit({"project": project.name, "host": me, "steps": lines}, lambda: lines)
         return
     with lock.hold(project.name, options.timeout) as has_waited:
         if has_waited:  # the other command may have replaced the files
             placed = placement.read(command.folder / placement.FILE, me)
             project = command.read()
         made = checks.make_plan(client, me, project, placed, options)
+        renames.check(command, project, options, selection.name)
         dockercli.print_dns_setup_note(client)
         interrupts.treat_signals_as_ctrl_c()
         if images.provide_local_images(command, made, build=options.build, pull=options.pull):
@@ -155,6 +185,42 @@ def _up_on_this_host(
 
 def _describe_result(project: str, host: str, services: list[str]) -> str:
     return f"{project} on {host}: {format_names(services) or 'no service is placed here'}"
+
+
+@compose.command()
+@project_options
+@click.argument("number", metavar="[REVISION]", type=click.IntRange(1), required=False)
+@deployment_options
+@click.option("--keep-placement", is_flag=True, help="Leave the services on the hosts that they have now.")
+@click.pass_context
+def rollback(
+    ctx: click.Context, /, number: int | None, dry_run: bool, keep_placement: bool, **flags: Any
+) -> None:
+    """Go back to the last good revision, on all hosts.
+
+    It deploys that revision's files, variables and images as a new revision, and removes the services that
+    were added since. It runs no job and never touches data. Repeat it to go further back, or name a revision.
+    """
+    options = _up_options(flags | {"all_hosts": True, "remove_orphans": True, "skip_jobs": True})
+    with hosts.start(ctx.obj.socket) as group:
+        restored = revisions.restore(group, Selection.of(ctx), number, keep_placement=keep_placement)
+        _deploy(ctx.obj, group, Deployment(group, options, restored), dry_run=dry_run)
+
+
+@compose.command()
+@project_options
+@click.argument("host", type=WORD)
+@OVERWRITE
+@click.pass_context
+def fetch(ctx: click.Context, /, host: str, overwrite: tuple[str, ...], **_: Any) -> None:
+    """Get another host's revision and edited files.
+
+    Run this when `up --all` says that this host is behind, or that a file has changed on HOST. It keeps this
+    host's own edits, and changes no container. In an empty folder, name the project with --project-name.
+    """
+    with hosts.start(ctx.obj.socket) as group:
+        name, lines = fetching.fetch(group, Selection.of(ctx), host, overwrite, LOCK_S)
+    ctx.obj.emit({"project": name, "steps": lines}, lambda: lines or [f"{host} has nothing new"])
 
 
 compose.add_command(ps.ps)
@@ -194,7 +260,8 @@ def forget(ctx: click.Context, /, services: tuple[str, ...], **_: Any) -> None:
     """Forget where a finished project's data is. No data is deleted.
 
     Run this on any one host, after `down` on all. It covers the named services, or else all of them. With
-    --project-name, the project's files are not needed.
+    --project-name, the project's files are not needed. Without services, it also removes this host's
+    revisions.
     """
     host_name(ctx.obj, changing=True)
     name = ctx.params["project_name"] or (ctx.parent or ctx).params["project_name"]

@@ -29,6 +29,7 @@ def make_plan(
     placement: Placement,
     options: UpOptions,
     incoming: Set[str] = frozenset(),
+    prepared: Set[str] = frozenset(),
 ) -> Plan:
     """Check a placement against the project and the hosts. Raises Failed."""
     require_known_names(
@@ -57,12 +58,20 @@ def make_plan(
     per_host = data.select(
         "per_host", (each for each in placement.per_host if each not in only_networks), stores, project
     )
+    copies = data.select("copy", placement.copy, stores, project)
+    declared = data.select("data", placement.data, stores, project)
+    for each in stores:
+        each.is_declared = each.source in declared
+        if (each.source in per_host) + (each.source in copies) + each.is_declared > 1:
+            raise data.refusal(f"the placement gives {each.name} two classes", "name it in only one list")
+        if each.source in copies and each.kind != "folder":
+            raise data.refusal(f"the {each} cannot be copied", "remove it from `copy` in the placement")
     plan = Plan(
         me,
         project,
         placement,
         networks.plan(client, project, placement),
-        [each for each in data.tied_to_a_host(project, stores) if each.source not in per_host],
+        [each for each in data.tied_to_a_host(project, stores) if each.source not in per_host | copies],
         before,
         per_host,
         data.select("--copied", options.copied, stores, project),
@@ -70,6 +79,7 @@ def make_plan(
         options.all_hosts,
         incoming,
         options.remove_orphans,
+        prepared,
     )
     if both := plan.copied & plan.abandoned:
         raise Failed(

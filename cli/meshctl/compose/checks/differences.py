@@ -1,5 +1,6 @@
 """Lists how a placed project differs from what its files ask for, where that is no reason to refuse."""
 
+import os
 from collections.abc import Iterator
 
 from meshctl.compose.model import data
@@ -50,7 +51,7 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
 
 def _mount_warnings(plan: Plan) -> Iterator[str]:
     for store in data.declared_mounts(plan.project):
-        if str(store.path) in plan.incoming:
+        if str(store.path) in plan.incoming | plan.prepared:
             continue
         users = format_names(store.users.intersection(plan.starting()))
         if users and store.name.endswith("/docker.sock"):
@@ -61,5 +62,5 @@ def _mount_warnings(plan: Plan) -> Iterator[str]:
             )
             if not exists(store.path) and not is_new_data:
                 yield f"{store.name} is missing on this host, so {users} gets an empty folder"
-            elif store.seems_to_be_a_file and not is_new_data:
+            elif store.seems_to_be_a_file and os.path.isdir(str(store.path)) and not is_new_data:
                 yield f"{store.name} is an empty folder on this host, but {users} seems to expect a file"

@@ -4,7 +4,7 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from meshctl.compose.model.data import ANONYMOUS_VOLUME, DATA_PATH, DataMount, confirmation_hint
+from meshctl.compose.model.data import ANONYMOUS_VOLUME, COPY_HINT, DATA_PATH, DataMount, confirmation_hint
 from meshctl.compose.model.placement import Placement, format_names, services_table_lines
 from meshctl.compose.model.project import COMPLETED, Project
 from meshctl.compose.model.survey import Survey
@@ -118,7 +118,7 @@ def check_placement(
         tie.store.name for tie in broken if tie.store and not (tie.holders and tie.store.is_at(DATA_PATH))
     ]:
         if any(tie.store and tie.store.kind == "folder" and not tie.store.is_at(DATA_PATH) for tie in broken):
-            hints.append("if the services only read a file or folder, mount it with :ro")
+            hints.append(COPY_HINT)
         names = json.dumps([*dict.fromkeys([*placement.per_host, *stores])], ensure_ascii=False)
         hints.append(
             "only for code, configuration, a cache or storage that the hosts share, never for a database, "

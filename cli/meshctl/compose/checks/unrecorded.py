@@ -82,7 +82,8 @@ def _check_folder_left_behind(plan: Plan, store: DataMount) -> None:
         raise refusal(
             f"{min(left)} has files in {store.name} that {host} may lack, "
             f"and the placement has {users} on {host}",
-            f"copy them to {host}, or place {users} on {min(left)}; if it only reads them, mount them :ro",
+            f"copy them to {host}, or place {users} on {min(left)}",
+            data.COPY_HINT,
             data.confirmation_hint([store]),
         )
 

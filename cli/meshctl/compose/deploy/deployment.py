@@ -5,10 +5,15 @@ from collections.abc import Iterator
 from functools import partial
 from graphlib import TopologicalSorter
 
-from meshctl.compose.deploy import imageplan, images, readiness, steps
+from meshctl.compose.deploy import ownership, readiness, steps
+from meshctl.compose.deploy.images import Images
+from meshctl.compose.deploy.revisions import Restored, Revisions
 from meshctl.compose.deploy.schedule import Action, Step, make_schedule
+from meshctl.compose.deploy.steps import Role
+from meshctl.compose.files import inputmounts
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions
+from meshctl.compose.model.revision import Digests
 from meshctl.compose.model.survey import Survey, describe_container_state
 from meshctl.compose.remote import hosts
 from meshctl.compose.remote.connection import Connection, on_each
@@ -17,7 +22,6 @@ from meshctl.errors import CommandError, Failed
 from meshctl.report import note, warn
 from meshctl.table import table
 
-REPEAT = "repeat the command to finish the deployment, or restore the former files first to go back"
 COPIES_SHOWN = 10
 PLANNED = {
     Action.START: "start {}",
@@ -27,13 +31,20 @@ PLANNED = {
 
 
 class Deployment:
-    """One run of `up --all`. It keeps no state on disk, so repeating the command continues it."""
+    """One run of `up --all` or `rollback`. Repeating the command continues it."""
 
-    def __init__(self, group: Group, options: UpOptions) -> None:
+    def __init__(self, group: Group, options: UpOptions, restored: Restored | None = None) -> None:
+        """Deploy the origin's files, or those of a ``restored`` revision."""
         self._group = group
         self._options = options
+        self._restored = restored
+        self._foreign = ownership.release_foreign_hosts(group, overwrite=options.overwrite)
         self._all = [*group.connections.values()]
-        self._inputs = group.origin.call(steps.collect_inputs, group.source.variables, options)
+        if restored:
+            self._inputs = restored.inputs
+        else:
+            self._inputs = group.origin.call(steps.collect_inputs, group.source.variables, options)
+        self.revisions = Revisions(group, self._inputs, options, restored)
         self._plans: dict[str, steps.HostPlan] = {}
         self._balanced: set[str] = set()  # the services that had a load-balanced replica at the start
         self._restarted: set[str] = set()
@@ -47,9 +58,17 @@ class Deployment:
     def describe(self) -> Iterator[tuple[str, str]]:
         """Check all hosts, and yield each planned step after its host. Raises Failed."""
         self._check_hosts()
-        yield from ((each.host, str(each)) for each in self._plan_images())
+        planned = Images(self._group, self.starting, self.revisions.image_request())
+        origin = self._group.origin.name
+        yield from ((origin, line) for line in inputmounts.describe(self._inputs.classes))
+        yield from ((each.host, str(each)) for each in planned.steps)
         for host, plan in self._plans.items():
             yield from ((host, line) for line in plan.copies + plan.preparations)
+        known = {
+            host: dict.fromkeys(plan.reconfigured, "its files change") for host, plan in self._plans.items()
+        }
+        for host, name, reason in planned.forecast():
+            known[host].setdefault(name, reason)
         for step in (each for each in self._schedule() if each.action in PLANNED):
             for host, names in step.services.items():
                 for name in sorted(names):
@@ -62,36 +81,41 @@ class Deployment:
         """Deploy the project. Raises Failed."""
         group = self._group
         try:
-            before = _lock_hosts(group, self._options.timeout)
+            before = _lock_hosts(group, self._options.timeout, self._foreign)
             self._check_hosts()
-            if missing := self._plan_images():
-                images.provide_images(group, missing)
+            provided = Images(group, self.starting, self.revisions.image_request())
+            provided.provide()
+            if provided.has_changed:
                 self._check_hosts()  # a new image may have other volumes and ports
         except KeyboardInterrupt:
             note("stopping; no container or project file was changed")
             raise
         try:
-            self._change_hosts()
+            self._change_hosts(provided.digests)
         except KeyboardInterrupt:
             note("stopping; a container that is being replaced is started first")
             self._report_versions(before)
-            note(REPEAT)
+            note(self.revisions.way_out())
             raise
         except Failed as error:
             self._report_versions(before)
             what = error.what.removesuffix("; nothing was changed")
-            raise Failed(what, f"{error.hint}\n{REPEAT}".strip()) from None
+            raise Failed(what, f"{error.hint}\n{self.revisions.way_out()}".strip()) from None
+
+    def _role(self, host: Connection) -> Role:
+        if host is self._group.origin and not self._restored:
+            return Role.SOURCE
+        return Role.LEAVING if self._group.is_leaving(host.name) else Role.COPY
 
     def _check_hosts(self) -> None:
-        origin = self._group.origin
-        self._plans = on_each(
-            self._all, lambda each: each.call(steps.check_host, self._inputs, self._options, each is origin)
-        )
+        def check(host: Connection) -> steps.HostPlan:
+            role = self._role(host)
+            incoming = self._inputs.without_contents() if role is Role.LEAVING else self._inputs
+            return host.call(steps.check_host, incoming, self._options, role)
 
-    def _plan_images(self) -> list[imageplan.Step]:
-        return images.plan_images(
-            self._group, self.starting, build=self._options.build, pull=self._options.pull
-        )
+        self.revisions.check_origin()
+        self._plans = on_each(self._all, check)
+        self.revisions.check_edits({host: plan.edits for host, plan in self._plans.items()})
 
     def _schedule(self) -> Iterator[Step]:
         kept = [
@@ -122,28 +146,38 @@ class Deployment:
                         f"repeat the command with --recreate {caller}"
                     )
 
-    def _change_hosts(self) -> None:
+    def _change_hosts(self, digests: Digests) -> None:
         group = self._group
         jobs = {*filter(group.project.is_awaited_to_complete, group.project.services)}
         for each in self._all:
             for job in sorted(jobs):  # an interrupted deployment may have left one running
                 each.call(readiness.wait_for_job, job, True)
+        staying = [each for each in self._all if self._role(each) is not Role.LEAVING]
+        self.revisions.begin([each.name for each in staying], digests)
         self._install_inputs(group.origin)  # first, because it refuses files that were just edited
-        on_each({*self._all} - {group.origin}, self._install_inputs)
+        on_each({*staying} - {group.origin}, self._install_inputs)
         for takes_over in (True, False):  # Docker's old networks may have the subnets of the new ones
-            chosen = (each for each in self._all if self._plans[each.name].takes_over == takes_over)
+            chosen = (each for each in staying if self._plans[each.name].takes_over == takes_over)
             on_each(chosen, lambda each: each.call(steps.prepare_host, group.source.options))
+        on_each(
+            {*self._all} - {*staying}, lambda each: each.call(steps.prepare_to_leave, group.source.options)
+        )
         for step in self._schedule():
+            if step.action is Action.RUN and not self._options.skip_jobs:
+                self.revisions.record_jobs(set().union(*step.services.values()))
             on_each((group.connections[host] for host in step.services), partial(self._take_step, step))
         servers = {name for names in self.starting.values() for name in names} - jobs
         on_each(self._all, lambda each: each.call(readiness.wait_until_ready, servers, servers))
         on_each(self._all, lambda each: each.call(steps.retire_services, None))
+        self.revisions.complete()
 
     def _install_inputs(self, host: Connection) -> None:
         copies = self._plans[host.name].copies
         for line in copies if len(copies) <= COPIES_SHOWN else [f"update {len(copies)} files"]:
             host.show(line)
-        host.call(steps.install_inputs, host is self._group.origin)
+        host.call(steps.install_inputs, self._plans[host.name].edits, self._role(host))
+        self.revisions.save_on(host)
+        host.call(steps.verify_inputs)
 
     def _take_step(self, step: Step, host: Connection) -> None:
         names = step.services[host.name]
@@ -154,6 +188,9 @@ class Deployment:
                 host.call(readiness.wait_until_ready, names, self._balanced)
             case Action.RETIRE:
                 host.call(steps.retire_services, names)
+            case Action.RUN if self._options.skip_jobs:
+                host.call(steps.reset_jobs, names)
+                return
             case Action.START | Action.UPDATE | Action.RUN:
                 self._restarted.update(host.call(steps.start_services, names, self._restarted.copy()))
                 self._done.update({(host.name, name) for name in names})
@@ -189,7 +226,8 @@ class Deployment:
 def take_down(group: Group, timeout: float) -> dict[str, list[str]]:
     """Remove the project from all hosts, and return each host's removed containers. Raises Failed."""
     project = group.project
-    now = _lock_hosts(group, timeout)
+    foreign = ownership.release_foreign_hosts(group, is_removal=True)
+    now = _lock_hosts(group, timeout, foreign)
     for host in group.connections.keys() & now.silent().keys():
         raise Failed(f"{now.silent()[host]}; nothing was changed", f"see meshctl status on {host}")
     order = TopologicalSorter[str]()
@@ -203,16 +241,20 @@ def take_down(group: Group, timeout: float) -> dict[str, list[str]]:
         on_each(running, lambda each: each.call(steps.stop_services, batch & now.running(each.name)))
         order.done(*batch)
     removed = on_each(group.connections.values(), lambda each: each.call(steps.remove_part))
-    group.origin.call(steps.remove_from_cluster)
+    group.origin.call(steps.remove_from_cluster, foreign)
+    if others := group.connections.keys() - {group.origin.name}:
+        note(
+            f"the project's files, including its secrets, stay in {project.folder} on {format_names(others)}"
+        )
     return removed
 
 
-def _lock_hosts(group: Group, timeout: float) -> Survey:
+def _lock_hosts(group: Group, timeout: float, foreign: set[str]) -> Survey:
     """Take all hosts' locks, and return the project's containers. The fixed order prevents deadlocks."""
     for host in sorted(group.connections):
         group.connections[host].call(steps.take_lock, timeout)
     now = group.origin.call(hosts.survey_hosts, group.project.name)
-    if added := {*filter(now.containers, now.hosts)} - group.connections.keys():
+    if added := {*filter(now.containers, now.hosts)} - group.connections.keys() - foreign:
         raise Failed(
             f"another deployment has just placed services on {format_names(added)}; nothing was changed",
             "check the placement, and repeat the command",

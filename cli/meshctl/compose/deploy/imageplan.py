@@ -1,4 +1,7 @@
-"""Decides which hosts build, pull or receive an image. No I/O."""
+"""Decides which image each service gets, and which hosts build, pull or receive it. No I/O.
+
+Unless the user asks for another, a service keeps its image, whatever its tag now leads to on any host.
+"""
 
 from collections.abc import Iterator, Mapping, Set
 from typing import Literal, NamedTuple
@@ -18,7 +21,7 @@ class Image(NamedTuple):
     architecture: str
     created: float
     is_local: bool  # whether it is known to have been built or loaded, and not pulled
-    is_used: bool  # whether the host has a container of one of the image's services
+    id: str = ""  # Docker's own id on this host
 
 
 class Inventory(NamedTuple):
@@ -27,6 +30,7 @@ class Inventory(NamedTuple):
     architecture: str
     images: dict[str, Image]
     buildable: list[str]  # the services whose Dockerfile the host has
+    running: Mapping[str, list[Image]] = {}  # by service: its containers' images, unless it names another now
 
 
 class Policy(NamedTuple):
@@ -48,6 +52,18 @@ class Policy(NamedTuple):
         return cls(may_build, must_build, may_pull, must_pull)
 
 
+class Request(NamedTuple):
+    """What the user asks for, and what the hosts remember."""
+
+    build: bool = False
+    pull: str | None = None
+    recorded: Mapping[str, Mapping[str, str]] = {}  # the latest revision's images, or a rollback's
+    is_binding: bool = False  # whether they count for more than the containers, as after a failure
+    is_rollback: bool = False
+    behind: Set[str] = frozenset()  # the hosts that lack the latest revision
+    known: Set[str] = frozenset()  # the digests of all revisions' images
+
+
 class Need(NamedTuple):
     """An image, and the hosts that will run it."""
 
@@ -56,6 +72,7 @@ class Need(NamedTuple):
     service: str  # the one whose policy applies
     policy: Policy
     hosts: list[str]
+    users: list[str]  # the services
 
 
 class Step(NamedTuple):
@@ -87,31 +104,43 @@ def list_needs(
     for (image, platform), policies in users.items():
         service = max(policies, key=policies.__getitem__)  # a service that builds the image comes first
         hosts = sorted(host for host in services if policies.keys() & services[host])
-        needs.append(Need(image, platform, service, policies[service], hosts))
+        needs.append(Need(image, platform, service, policies[service], hosts, [*policies]))
     return sorted(needs, key=lambda each: not each.policy.may_build)
 
 
 class Distribution:
     """The hosts' copies of one image."""
 
-    def __init__(self, need: Need, origin: str, inventories: Mapping[str, Inventory]) -> None:
+    def __init__(
+        self, need: Need, origin: str, inventories: Mapping[str, Inventory], request: Request
+    ) -> None:
         self.need = need
         self.origin = origin
+        self.request = request
         self.has_context = need.service in inventories[origin].buildable
         self.architectures: dict[str, str] = {}  # the one that each host needs
-        self.copies: dict[str, Image] = {}
+        self.copies: dict[str, Image] = {}  # the image to which the name leads on each host
+        self.running: dict[str, list[Image]] = {}  # by host
+        self.stock: dict[str, dict[str, Image]] = {}  # by host and digest, under any name
         fixed = need.platform.removeprefix("linux").strip("/").partition("/")[0]
         for host, inventory in inventories.items():
             self.architectures[host] = _docker_architecture(fixed or inventory.architecture)
             copy = inventory.images.get(need.image)
             if copy and (not fixed or copy.architecture == self.architectures[host]):
                 self.copies[host] = copy
+            self.running[host] = [each for name in need.users for each in inventory.running.get(name, ())]
+            self.stock[host] = {
+                each.digest: each for each in (*inventory.images.values(), *self.running[host])
+            }
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps that give each host the image. Raises Failed."""
         need = self.need
         policy = need.policy
-        alike = [host for host in need.hosts if self.is_like_origin(host)]
+        free = [host for host in need.hosts if not self._find(self.pinned(host))]
+        if self.request.is_rollback and any(map(self.pinned, free)):
+            raise self.lost()
+        alike = [host for host in free if self.is_like_origin(host)]
         is_building = policy.may_build and any(policy.must_build or self.lacks(host) for host in alike)
         if is_building:
             pulls_first = policy.may_pull and not policy.must_build
@@ -119,20 +148,19 @@ class Distribution:
                 raise self.refusal(self.origin)
             yield Step(self.origin, "pull or build" if pulls_first else "build", need)
         for host in need.hosts:
-            source = self.source_for(host)
             if is_building and host in alike:
                 if host != self.origin:
                     yield Step(host, "receive", need, self.origin)
-            elif policy.must_pull or (policy.may_pull and self._prefers_pull(host, source)):
+            elif host in free and (policy.must_pull or (policy.may_pull and self._prefers_pull(host))):
                 yield Step(host, "pull", need)
-            elif source:
+            elif source := self.source_for(host):
                 yield Step(host, "receive", need, source)
-            elif host not in self.copies:
+            elif self.lacks(host):
                 raise self.refusal(host)
 
-    def _prefers_pull(self, host: str, source: str | None) -> bool:
-        is_own_image = source and (self.need.policy.may_build or self.copies[source].is_local)
-        return host not in self.copies and not is_own_image
+    def _prefers_pull(self, host: str) -> bool:
+        best = self.choice(host)
+        return host not in self.copies and not (best and (self.need.policy.may_build or best.is_local))
 
     def is_like_origin(self, host: str) -> bool:
         """Return whether a host can run an image that the origin builds or pulls."""
@@ -140,35 +168,96 @@ class Distribution:
 
     def lacks(self, host: str) -> bool:
         """Return whether a host neither has the image nor can receive it."""
-        return host not in self.copies and not self.source_for(host)
+        return not self.choice(host)
 
-    def source_for(self, host: str, fresh: Set[str] = frozenset()) -> str | None:
-        """Return the host whose copy a host should receive. ``fresh`` hosts have just built or pulled it."""
+    def pinned(self, host: str) -> str | None:
+        """Return the digest that a host must keep, or None if the name decides."""
+        request = self.request
         policy = self.need.policy
-        decisive = fresh if policy.may_build or policy.must_pull else frozenset()
+        recorded = request.recorded.get(self.need.image, {}).get(self.architectures[host])
+        if request.is_rollback:
+            return recorded
+        if policy.must_build or policy.must_pull or "@" in self.need.image:
+            return None
+        running = self._running_digests(host)
+        digest = recorded
+        if len(running) == 1 and not (recorded and request.is_binding):
+            digest = running.pop()  # the user may have changed it on its own host
+        own = self.copies.get(self.origin)
+        if request.build and own and own.is_local and self.is_like_origin(host):  # it was made by hand
+            present = self._find(digest)
+            if not present or own.created > present.created:
+                return own.digest
+        return digest
 
-        def rank(name: str) -> tuple[bool, bool, float, bool, bool]:
+    def _running_digests(self, host: str) -> set[str]:
+        return {
+            each.digest
+            for name in self.running.keys() - self.request.behind
+            for each in self.running[name]
+            if self.architectures[name] == self.architectures[host]
+        }
+
+    def _find(self, digest: str | None) -> Image | None:
+        return (
+            next((each[digest] for each in self.stock.values() if digest in each), None) if digest else None
+        )
+
+    def choice(self, host: str, fresh: Set[str] = frozenset()) -> Image | None:
+        """Return the image that a host will run. ``fresh`` hosts have just built or pulled theirs."""
+        policy = self.need.policy
+        if kept := self._find(self.pinned(host)):
+            return kept
+        is_asked = policy.must_build or policy.must_pull
+        if "@" in self.need.image:  # `docker save` drops a pinned digest
+            return self.copies.get(host)
+        if host in self.copies and len(self._running_digests(host)) > 1 and not is_asked:
+            return self.copies[host]  # no revision says which of the replicas is right
+
+        def rank(name: str) -> tuple[bool, bool, float, bool]:
             copy = self.copies[name]
-            is_involved = name in (self.origin, *self.need.hosts) or copy.is_used
-            return name in decisive, is_involved, copy.created, copy.is_used, name == self.origin
+            is_decisive = name in fresh and (policy.may_build or is_asked)
+            may_be_made_here = name == self.origin and (
+                policy.may_build or copy.is_local or is_asked or fresh
+            )
+            return (
+                is_decisive,
+                bool(name in self.need.hosts or may_be_made_here),
+                copy.created,
+                name == self.origin,
+            )
 
         holders = [
-            name for name, each in self.copies.items() if each.architecture == self.architectures[host]
+            name
+            for name, each in self.copies.items()
+            if name == host or each.architecture == self.architectures[host]
         ]
-        if not holders or host in decisive or "@" in self.need.image:  # `docker save` drops a pinned digest
+        return self.copies[max(holders, key=rank)] if holders else None
+
+    def source_for(self, host: str, fresh: Set[str] = frozenset()) -> str | None:
+        """Return the host from which a host must receive the image."""
+        chosen = self.choice(host, fresh)
+        holders = [name for name in self.stock if chosen and chosen.digest in self.stock[name]]
+        if host in holders:
             return None
-        source = max(holders, key=rank)
-        best = self.copies[source]
-        if (own := self.copies.get(host)) is None:
-            return source
-        if own.digest == best.digest:
-            return None
-        if policy.may_build or source in decisive:
-            return source
-        # Without --pull, a newer image from a registry replaces nothing: it might restart a database.
-        is_ahead_of_registry = host in fresh and best.created > own.created
-        is_made_by_hand = source == self.origin and (best.is_local or own.is_local or is_ahead_of_registry)
-        return source if is_made_by_hand else None
+        return self.origin if self.origin in holders else min(holders, default=None)
+
+    def keeps_own_tag(self, host: str, chosen: Image) -> bool:
+        """Return whether a host's tag leads to another image that its user or another project may need."""
+        own = self.copies.get(host)
+        if not own or own.digest == chosen.digest or own.digest in self.request.known:
+            return False
+        return own.created > chosen.created or not own.is_local
+
+    def lost(self) -> Failed:
+        """Return the error for a revision's image that no host has any more."""
+        what = f"no host has the image {self.need.image} that {self.need.service} ran; {UNCHANGED}"
+        if self.request.is_rollback:
+            return Failed(
+                what, "restore the former files and image yourself, and run meshctl compose up --all"
+            )
+        option = "--build" if self.need.policy.may_build else "--pull missing"
+        return Failed(what, f"to accept the image that now has this name, add {option}")
 
     def refusal(self, host: str) -> Failed:
         """Return the error for a host that cannot get the image."""
@@ -187,29 +276,31 @@ class Distribution:
             hint = f"build or load it on {host}, or push it to a registry, or set the service's `platform`"
         return Failed(f"{what}; {UNCHANGED}", hint)
 
-    def warnings(self, fresh: Set[str] = frozenset()) -> Iterator[str]:
-        """Yield warnings about the images that the hosts will run after all transfers."""
+    def warnings(self, final: Mapping[str, Image]) -> Iterator[str]:
+        """Yield warnings about the ``final`` image of each host."""
         need = self.need
-        final = {host: self.copies[self.source_for(host, fresh) or host] for host in need.hosts}
-        alike = {host: copy for host, copy in final.items() if self.is_like_origin(host)}
-        own = self.copies.get(self.origin)
-        if need.policy.must_build and (others := final.keys() - alike):
+        if need.policy.must_build and (others := [host for host in final if not self.is_like_origin(host)]):
             yield (
                 f"{need.image} may be outdated on {format_names(others)}: "
                 f"{self.origin} builds for another architecture, so build or pull it there"
             )
-        digests = {each.digest for each in final.values()}
-        architectures = {each.architecture for each in final.values()}
-        remedy = "add --pull, or give the right image a new tag"
-        if need.policy.may_build:
-            remedy = "to deploy this folder's source code, add --build"
-        if len(digests) > len(architectures):
-            yield f"{format_names(final)} have different images named {need.image}; {remedy}"
-        elif own and alike and own.digest not in digests:
-            if all(own.created > each.created for each in alike.values()):
-                yield f"{self.origin} has a newer {need.image}, which is not used; {remedy}"
-            elif need.policy.may_build or own.is_local:
-                yield f"{need.image} on {self.origin} is outdated, and is not used; {remedy}"
+        own = self.copies.get(self.origin)
+        option = "--build" if need.policy.may_build or (own and own.is_local) else "--pull"
+        by_architecture = {self.architectures[host]: final[host] for host in final}
+        if len({each.digest for each in final.values()}) > len(by_architecture):
+            yield f"{format_names(final)} have different images named {need.image}; add {option}"
+            return
+        unused = [
+            host
+            for host, copy in self.copies.items()
+            if host in (self.origin, *final) and (chosen := by_architecture.get(self.architectures[host]))
+            if self.keeps_own_tag(host, chosen) and copy.created > chosen.created
+        ]
+        if unused and not self.request.is_rollback:
+            yield (
+                f"{format_names(unused)} has a newer {need.image}, which is not used; "
+                f"to update {format_names(need.users)}, add {option}"
+            )
 
 
 def _docker_architecture(machine: str) -> str:

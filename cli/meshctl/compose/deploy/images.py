@@ -1,91 +1,148 @@
 """Builds, pulls and transfers a project's images while the old containers still serve."""
 
-import itertools
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from meshctl.compose.deploy import imagestore
-from meshctl.compose.deploy.imageplan import UNCHANGED, Distribution, Need, Policy, Step, list_needs
-from meshctl.compose.files import override
+from meshctl.compose.deploy.imageplan import UNCHANGED, Distribution, Need, Policy, Request, list_needs
+from meshctl.compose.files import history, override
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, inspect
+from meshctl.compose.model.revision import Digests
 from meshctl.compose.remote.connection import Connection, on_each
 from meshctl.compose.remote.hosts import Group
 from meshctl.errors import Failed
 from meshctl.report import warn
 
 
-def plan_images(group: Group, needs: Mapping[str, list[str]], *, build: bool, pull: str | None) -> list[Step]:
-    """Return the steps that give each host the images of the services that it ``needs``. Raises Failed."""
-    steps = []
-    for found in _find_copies(group, list_needs(group.project, needs, build=build, pull=pull)):
-        if planned := [*found.steps()]:
-            steps += planned
-        else:
-            warn(*found.warnings())
-    return steps
+class Images:
+    """The images of the ``services`` that each host will run."""
 
+    def __init__(self, group: Group, services: Mapping[str, list[str]], request: Request) -> None:
+        """Ask the hosts for their images, and plan the steps. Raises Failed."""
+        self._group = group
+        self._request = request
+        self._planned = self._find(
+            list_needs(group.project, services, build=request.build, pull=request.pull)
+        )
+        self.steps = [step for each in self._planned for step in each.steps()]
+        self.digests: Digests = {}  # known after ``provide``
+        self.has_changed = False  # whether a name leads to another image than before on any host
 
-def provide_images(group: Group, steps: Sequence[Step]) -> None:
-    """Carry out the steps. The transfers depend on the results of the builds and pulls. Raises Failed."""
-    for need, of_image in itertools.groupby(steps, lambda step: step.need):
-        fresh = _pull_and_build(group, need, {step.host: step.action for step in of_image})
-        (found,) = _find_copies(group, [need])
-        receivers: dict[str, list[Connection]] = {}
+    def forecast(self) -> Iterator[tuple[str, str, str]]:
+        """Yield each host and service whose image changes, with the reason to show."""
+        for found in self._planned:
+            need = found.need
+            is_open = any(step.need == need and step.action != "receive" for step in self.steps)
+            final = {host: chosen for host in need.hosts if (chosen := found.choice(host))}
+            if not is_open:
+                warn(*found.warnings(final))
+            for host in need.hosts:
+                if is_open and not found.pinned(host):
+                    yield from (
+                        (host, name, f"only if {need.image} turns out to be new") for name in need.users
+                    )
+                elif host in final and any(each.digest != final[host].digest for each in found.running[host]):
+                    yield from ((host, name, "its image changes") for name in need.users)
+
+    def provide(self) -> None:
+        """Carry out the steps. The transfers depend on the results of the builds and pulls. Raises Failed."""
+        for found in self._planned:
+            need = found.need
+            actions = {each.host: each.action for each in self.steps if each.need == need}
+            if {*actions.values()} <= {"receive"}:
+                self._distribute(found, set())
+            else:
+                self.has_changed = True
+                fresh = self._pull_and_build(need, actions)
+                self._distribute(self._find([need])[0], fresh)
+
+    def _find(self, needs: list[Need]) -> list[Distribution]:
+        group = self._group
+        recorded = (self._request.recorded.get(each.image, {}) for each in needs)
+        names = [each.image for each in needs]
+        names += (self._tag(digest) for each in recorded for digest in each.values())
+        found = on_each(group.connections.values(), lambda each: each.call(imagestore.list_images, names))
+        return [Distribution(need, group.origin.name, found, self._request) for need in needs]
+
+    def _tag(self, digest: str) -> str:
+        return history.image_tag(self._group.project.name, digest)
+
+    def _pull_and_build(self, need: Need, actions: Mapping[str, str]) -> set[str]:
+        """Run the hosts' pulls and builds of an image. Return the hosts on which they succeeded."""
+
+        def pull(connection: Connection) -> bool:
+            connection.show(f"pulling image {need.image}")
+            return connection.call(imagestore.pull_image, need.image, need.platform)
+
+        group = self._group
+        origin = group.origin.name
+        pulled = on_each((group.connections[host] for host in actions if "pull" in actions[host]), pull)
+        fresh = {host for host in pulled if pulled[host]}
+        (found,) = self._find([need])
         for host in need.hosts:
-            if source := found.source_for(host, fresh):
-                receivers.setdefault(source, []).append(group.connections[host])
-            elif host not in found.copies:
+            if found.lacks(host) and not found.is_like_origin(host):
                 raise found.refusal(host)
-        warn(*found.warnings(fresh))
-        for source, connections in receivers.items():
-            _transfer(need.image, group.connections[source], connections)
-
-
-def _find_copies(group: Group, needs: list[Need]) -> list[Distribution]:
-    names = [each.image for each in needs]
-    inventories = on_each(group.connections.values(), lambda each: each.call(imagestore.list_images, names))
-    return [Distribution(need, group.origin.name, inventories) for need in needs]
-
-
-def _pull_and_build(group: Group, need: Need, actions: Mapping[str, str]) -> set[str]:
-    """Run the hosts' pulls and builds of an image. Return the hosts on which they succeeded."""
-
-    def pull(connection: Connection) -> bool:
-        connection.show(f"pulling image {need.image}")
-        return connection.call(imagestore.pull_image, need.image, need.platform)
-
-    origin = group.origin.name
-    pulled = on_each((group.connections[host] for host in actions if "pull" in actions[host]), pull)
-    fresh = {host for host in pulled if pulled[host]}
-    (found,) = _find_copies(group, [need])
-    for host in need.hosts:
-        if found.lacks(host) and not found.is_like_origin(host):
-            raise found.refusal(host)
-    if "build" in actions.get(origin, "") and origin not in fresh:
-        if not found.has_context:
-            raise found.refusal(origin)
-        group.origin.show(f"building image {need.image}")
-        group.origin.call(imagestore.build_image, need.service)
-        return fresh | {origin}
-    if fresh or not (need.policy.must_pull or any(map(found.lacks, pulled))):
+        if "build" in actions.get(origin, "") and origin not in fresh:
+            if not found.has_context:
+                raise found.refusal(origin)
+            group.origin.show(f"building image {need.image}")
+            group.origin.call(imagestore.build_image, need.service)
+            return fresh | {origin}
+        if fresh or not (need.policy.must_pull or any(map(found.lacks, pulled))):
+            return fresh
+        if origin not in pulled and pull(group.origin):  # it may be the only host that can use the registry
+            return {origin}
+        own = found.copies.get(origin)  # the containerd store does not show that it was built by hand
+        is_new = own and self._request.known and own.digest not in self._request.known
+        if not (need.policy.may_build or is_new or any(each.is_local for each in found.copies.values())):
+            hint = f"check its name and root's `docker login`, or build or load it on {origin}"
+            raise Failed(f"{format_names(pulled)} cannot pull the image {need.image}; {UNCHANGED}", hint)
+        warn(f"{need.image} cannot be pulled, so the existing image is used")
         return fresh
-    if origin not in pulled and pull(group.origin):  # it may be the only host that can use the registry
-        return {origin}
-    if not need.policy.may_build and not any(each.is_local for each in found.copies.values()):
-        hint = f"check its name and root's `docker login`, or build or load it on {origin}"
-        raise Failed(f"{format_names(pulled)} cannot pull the image {need.image}; {UNCHANGED}", hint)
-    warn(f"{need.image} cannot be pulled, so the existing image is used")
-    return fresh
+
+    def _distribute(self, found: Distribution, fresh: set[str]) -> None:
+        """Give each host the chosen image, under its name and under a tag that keeps it for a rollback."""
+        need = found.need
+        connections = self._group.connections
+        final = {}
+        receivers: dict[tuple[str, str], list[Connection]] = {}
+        for host in need.hosts:
+            if not (chosen := found.choice(host, fresh)):
+                raise found.refusal(host)
+            if found.pinned(host) not in (None, chosen.digest) and not self._request.pull:
+                raise found.lost()
+            final[host] = chosen
+            if source := found.source_for(host, fresh):
+                receivers.setdefault((source, chosen.digest), []).append(connections[host])
+        warn(*found.warnings(final))
+        if "@" in need.image:
+            return
+        for (source, digest), hosts in receivers.items():
+            connections[source].show(
+                f"sending image {need.image} to {format_names(each.name for each in hosts)}"
+            )
+            connections[source].call(imagestore.tag_image, found.stock[source][digest].id, self._tag(digest))
+            _transfer(self._tag(digest), connections[source], hosts)
+        for host, chosen in final.items():
+            if own := found.stock[host].get(chosen.digest):
+                connections[host].call(imagestore.tag_image, own.id, self._tag(chosen.digest))
+            if host not in found.copies or found.copies[host].digest != chosen.digest:
+                self.has_changed = True
+                if found.keeps_own_tag(host, chosen):
+                    connections[host].call(imagestore.lend_tag, need.image)
+                connections[host].call(imagestore.tag_image, self._tag(chosen.digest), need.image)
+        digests = {found.architectures[host]: each.digest for host, each in final.items()}
+        if {*digests.values()} == {each.digest for each in final.values()}:
+            self.digests.setdefault(need.image, {}).update(digests)
 
 
 def _transfer(image: str, source: Connection, receivers: list[Connection]) -> None:
     def send(chunk: bytes) -> None:
         on_each(receivers, lambda each: each.call(imagestore.load_image, image, chunk))
 
-    source.show(f"sending image {image} to {format_names(each.name for each in receivers)}")
     for chunk in source.stream(imagestore.save_image, image):
         send(chunk)
     send(b"")

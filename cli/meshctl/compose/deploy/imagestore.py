@@ -12,6 +12,7 @@ from pathlib import Path
 from meshctl import dockercli
 from meshctl.compose.deploy.dockerprocess import DockerProcess
 from meshctl.compose.deploy.imageplan import UNCHANGED, Image, Inventory
+from meshctl.compose.model.project import inspect
 from meshctl.compose.remote.session import Session, operation
 from meshctl.errors import Failed
 from meshctl.listing import Record
@@ -35,22 +36,28 @@ _loaders: dict[str, DockerProcess] = {}  # the running `docker load`, by image
 
 @operation
 def list_images(session: Session, names: list[str]) -> Inventory:
-    """Describe those of the named images that this host has."""
+    """Describe those of the named images that this host has, and those of its containers."""
     project = session.project
-    used = {
-        project.image(each) for each in project.services if session.plan.before.containers(session.me, each)
-    }
-    images = {}
-    for name in names:
-        for found in json.loads(dockercli.run(["docker", "image", "inspect", "--", name]).stdout or "[]"):
-            images[name] = _describe_image(found, is_used=name in used)
+    images = {name: found for name in names if (found := _find_image(name))}
+    running: dict[str, list[Image]] = {}
+    for each in session.plan.before.containers(session.me):
+        service = each["service"]
+        details = inspect("container", each["id"]) if service in project.services else {}
+        is_same_name = details and details["Config"]["Image"] == project.image(service)
+        if is_same_name and (found := _find_image(details["Image"])):
+            running.setdefault(service, []).append(found)
     buildable = [
         name for name, config in project.services.items() if _has_dockerfile(config.get("build", {}))
     ]
-    return Inventory(os.uname().machine, images, buildable)
+    return Inventory(os.uname().machine, images, buildable, running)
 
 
-def _describe_image(found: Record, *, is_used: bool) -> Image:
+def _find_image(name: str) -> Image | None:
+    listed = json.loads(dockercli.run(["docker", "image", "inspect", "--", name]).stdout or "[]")
+    return _describe_image(listed[0]) if listed else None
+
+
+def _describe_image(found: Record) -> Image:
     config = found.get("Config") or {}
     content = [found["RootFS"].get("Layers"), *(config.get(key) or None for key in (*SETTINGS, "Labels"))]
     # The containerd store gives every image a RepoDigest, but annotates those that it has loaded.
@@ -60,7 +67,7 @@ def _describe_image(found: Record, *, is_used: bool) -> Image:
         architecture=found["Architecture"],
         created=datetime.fromisoformat(found["Created"]).timestamp() if found.get("Created") else 0,
         is_local=was_loaded or not found.get("RepoDigests"),
-        is_used=is_used,
+        id=found["Id"],
     )
 
 
@@ -87,10 +94,24 @@ def pull_image(_session: Session, image: str, platform: str) -> bool:
 
 
 @operation
+def tag_image(_session: Session, image: str, tag: str) -> None:
+    """Give an image another name."""
+    dockercli.run_for_output(None, "tag", image, tag)
+
+
+@operation
+def lend_tag(session: Session, tag: str) -> None:
+    """Return a tag to its present image when this worker ends."""
+    spare = f"meshd-displaced:{hashlib.sha256(tag.encode()).hexdigest()[:20]}"
+    tag_image(session, tag, spare)
+    session.cleanup.callback(dockercli.run, ["docker", "rmi", spare])
+    session.cleanup.callback(dockercli.run, ["docker", "tag", spare, tag])
+
+
+@operation
 def save_image(_session: Session, image: str) -> Iterator[bytes]:
     """Yield an image's archive in chunks."""
-    has_tag = ":" in image.rpartition("/")[2]  # without one, Docker would save all tags
-    with DockerProcess("save", "--", image if has_tag else f"{image}:latest") as saver:
+    with DockerProcess("save", "--", image) as saver:
         while chunk := saver.output.read(CHUNK_BYTES):
             yield chunk
         if saver.finish():

@@ -2,12 +2,13 @@
 
 import contextlib
 import json
+from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
 
 from meshctl import dockercli
-from meshctl.compose.checks import checks
-from meshctl.compose.files import inputcopies, inputs, override
+from meshctl.compose.checks import checks, renames
+from meshctl.compose.files import inputcopies, inputedits, inputs, manifest, override
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.local import dryrun, lock, teardown
 from meshctl.compose.local.rollout import Rollout
@@ -20,6 +21,14 @@ from meshctl.listing import Record
 from meshctl.report import note
 
 
+class Role(Enum):
+    """How a host relates to a deployment's files."""
+
+    SOURCE = "source"  # they were read from its folder
+    COPY = "copy"
+    LEAVING = "leaving"  # it gets none
+
+
 class HostPlan(NamedTuple):
     """What a host will do."""
 
@@ -27,6 +36,8 @@ class HostPlan(NamedTuple):
     takes_over: bool  # whether it must stop its containers to replace Docker's networks
     balanced: list[str]  # the services that will be load-balanced
     labels: dict[str, str]  # the generated labels of those
+    edits: dict[str, str]  # the digests of the edits that would be replaced or left behind, by path
+    reconfigured: set[str]  # the services whose mounted files change
     # Descriptions for the user:
     copies: list[str]
     preparations: list[str]
@@ -45,32 +56,56 @@ def collect_inputs(session: Session, variables: dict[str, str | None], options: 
 
 
 @operation
+def check_name(session: Session, options: UpOptions, given_name: str | None) -> None:
+    """Raise Failed if the origin's folder has been deployed under another project name."""
+    renames.check(session.command, session.project, options, given_name)
+
+
+@operation
 def take_lock(session: Session, timeout: float) -> None:
     """Wait for other commands that change the project, and keep them out until this worker ends."""
     session.cleanup.enter_context(lock.hold(session.project.name, timeout))
 
 
 @operation
-def check_host(session: Session, incoming: Inputs, options: UpOptions, is_origin: bool) -> HostPlan:
+def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Role) -> HostPlan:
     """Make this host's plan. It changes nothing, and does not need the project's files."""
     client = session.client
-    plan = checks.make_plan(client, session.me, session.project, session.placement, options, incoming.paths())
-    if not is_origin:
-        _check_compose_knows_the_keys(session)
-    copies = inputcopies.check(incoming, plan, is_origin=is_origin)
+    plan = checks.make_plan(
+        client,
+        session.me,
+        session.project,
+        session.placement,
+        options,
+        incoming.paths(),
+        {*incoming.placeholders},
+    )
     session.plan = plan
     session.inputs = incoming
     session.rollout = Rollout(
         client, session.command, plan, options, lambda: inputcopies.require_unchanged(incoming)
     )
+    removals = [*dryrun.describe_removals(plan)]
+    edits = {}
+    if role is not Role.SOURCE:
+        last = manifest.read(plan.project.name)
+        edits = inputedits.left_behind(incoming, plan, last, is_leaving=role is Role.LEAVING)
+    if role is Role.LEAVING:
+        return HostPlan([], False, [], {}, edits, set(), [], [], removals)
+    if role is Role.COPY:
+        _check_compose_knows_the_keys(session)
+    changes = inputcopies.check(incoming, plan, is_source=role is Role.SOURCE)
+    edits |= {str(each.path): each.present.digest for each in changes if each.present and each.discards_edit}
     return HostPlan(
         plan.starting(),
         any(each.outdated for each in plan.networks.values()),
         [*filter(plan.wants_balancing, plan.starting())],
         {name: each.label for name, each in plan_load_balancing(client, plan).items()},
-        copies,
+        edits,
+        inputcopies.affected_services(incoming, changes),
+        [str(each) for each in changes if each.present or not (each.wanted and each.wanted.is_folder)],
         [*dryrun.describe_preparations(plan)],
-        [*dryrun.describe_removals(plan)],
+        removals,
     )
 
 
@@ -87,9 +122,18 @@ def _check_compose_knows_the_keys(session: Session) -> None:
 
 
 @operation
-def install_inputs(session: Session, is_origin: bool) -> None:
-    """Write the project's files, and verify that Compose reads them as it did on the origin."""
-    inputcopies.install(session.inputs, session.project, is_origin=is_origin)
+def install_inputs(session: Session, expendable: dict[str, str], role: Role) -> None:
+    """Write the project's files. Of this host's edits, only the ``expendable`` ones may be replaced."""
+    changes = inputcopies.install(session.inputs, session.plan, expendable, is_source=role is Role.SOURCE)
+    # The label may stay the same, but a container that mounts a single file would go on seeing the edit.
+    session.rollout.stale |= inputcopies.affected_services(
+        session.inputs, [each for each in changes if each.discards_edit]
+    )
+
+
+@operation
+def verify_inputs(session: Session) -> None:
+    """Verify that Compose reads this host's files as it did on the origin."""
     for name, config in (session.command.config().get("services") or {}).items():
         if _variable_settings(config) != _variable_settings(session.project.services.get(name, {})):
             raise Failed(
@@ -108,6 +152,18 @@ def prepare_host(session: Session, remembered: Record) -> None:
     """Create the networks and the generated files."""
     dockercli.print_dns_setup_note(session.client)
     session.rollout.prepare(remembered)
+
+
+@operation
+def prepare_to_leave(session: Session, remembered: Record) -> None:
+    """Keep plain Compose from starting the services that this host gives up."""
+    session.rollout.prepare_to_leave(remembered)
+
+
+@operation
+def reset_jobs(session: Session, jobs: set[str]) -> None:
+    """Replace the containers of changed jobs, but do not run them."""
+    session.rollout.create(jobs)
 
 
 @operation
@@ -151,9 +207,9 @@ def remove_part(session: Session) -> list[str]:
 
 
 @operation
-def remove_from_cluster(session: Session) -> None:
+def remove_from_cluster(session: Session, foreign: set[str]) -> None:
     """Remove the project's networks and load-balanced services."""
-    teardown.remove_from_cluster(session.client, session.me, session.project)
+    teardown.remove_from_cluster(session.client, session.me, session.project, foreign)
 
 
 def _command_for_containers(session: Session) -> Compose:

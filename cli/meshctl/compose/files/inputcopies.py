@@ -1,33 +1,31 @@
 """Makes a host's copies of a project's inputs equal to the origin's, without losing a file."""
 
 import contextlib
-import itertools
 import os
 import shlex
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from meshctl import dockercli
-from meshctl.compose.files import inputfiles, inputmounts, override, references
-from meshctl.compose.files.inputfiles import Entry, Manifest
+import msgspec
+
+from meshctl.compose.files import inputedits, inputfiles, inputmounts, manifest, override
+from meshctl.compose.files.inputfiles import Entry
 from meshctl.compose.files.inputmounts import is_within
 from meshctl.compose.files.inputs import Inputs
-from meshctl.compose.model import data
+from meshctl.compose.files.manifest import Manifest
 from meshctl.compose.model.data import refusal
 from meshctl.compose.model.paths import has_files
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
-from meshctl.compose.model.project import Project
 from meshctl.errors import Failed, os_error_text
-from meshctl.listing import Record
 from meshctl.report import warn
 from meshctl.table import abbreviate_names
 
-PER_HOST = 'if each host should keep its own, add "{}" to per_host in placement.toml'
 REPEAT = "repeat the command to deploy the new version"
+DECLARE = "give {} a class in placement.toml: `copy` deploys it, and `data` or `per_host` leaves it alone"
 
 
 class Change(NamedTuple):
@@ -64,43 +62,67 @@ class Change(NamedTuple):
         return f"{'copy' if self.wanted else 'remove'} {self.name}{backup}"
 
 
-def check(inputs: Inputs, plan: Plan, *, is_origin: bool) -> list[str]:
-    """Describe what ``install`` would do. Raises Failed if it must not run."""
-    manifest = inputfiles.read_manifest(plan.project.name)
-    changes = _plan_changes(inputs, manifest, is_origin=is_origin)
-    if not is_origin:
-        if inputs.folder not in manifest.digests:
-            _check_same_project(plan.project, [each.path for each in changes if each.discards_edit])
-        _check_written_paths(inputs, plan, changes)
-        _check_no_data_is_replaced(inputs, changes)
-        _check_uncopied(inputs, plan)
-        warn(*_warnings(inputs, changes))
-    return [str(each) for each in changes if each.present or not (each.wanted and each.wanted.is_folder)]
+def check(inputs: Inputs, plan: Plan, *, is_source: bool) -> list[Change]:
+    """Return the changes that give this host the inputs, unless it ``is_source`` of them. Raises Failed."""
+    if is_source:
+        _require_source_unchanged(inputs)
+        return []
+    changes = plan_changes(inputs, manifest.read(plan.project.name))
+    _check_uncopied(inputs, plan)
+    _check_secrets_stay_private(inputs)
+    warn(*_warnings(inputs, changes))
+    return changes
 
 
-def install(inputs: Inputs, project: Project, *, is_origin: bool) -> None:
-    """Write the inputs that differ, and remove those that the origin has deleted. Raises Failed."""
-    changes = _plan_changes(inputs, inputfiles.read_manifest(project.name), is_origin=is_origin)
+def install(inputs: Inputs, plan: Plan, expendable: Mapping[str, str], *, is_source: bool) -> list[Change]:
+    """Write and remove inputs. Of this host's edits, only ``expendable`` digests may go. Raises Failed."""
+    changes = []
+    if is_source:
+        _require_source_unchanged(inputs)
+    else:
+        changes = plan_changes(inputs, manifest.read(plan.project.name), expendable)
+    for change in changes:
+        if change.discards_edit and _digest(change.present) != expendable.get(str(change.path)):
+            raise Failed(f"{change.name} was edited during the deployment; no container was changed")
+    apply(plan.project.name, changes)
+    for key, placeholder in inputs.placeholders.items():
+        if not placeholder.users.isdisjoint(plan.starting()) and not os.path.lexists(key):
+            Path(key).parent.mkdir(parents=True, exist_ok=True)
+            inputfiles.write(Path(key), placeholder.entry, None)
+    return changes
+
+
+def apply(project: str, changes: list[Change]) -> None:
+    """Make the changes, and back up each file that they discard. Raises Failed."""
     edits = time.strftime(f"edited-%Y%m%d-%H%M%S-{os.getpid()}")
-    try:
-        for change in changes:
+    for change in changes:
+        try:
             if change.present and change.discards_edit:
-                copy = inputfiles.back_up(project.name, edits, change.path, change.present)
+                copy = inputfiles.back_up(project, edits, change.path, change.present)
                 warn(f"this host had its own version of {change.name}, which is saved as {copy}")
             elif change.present and change.discards_content:
                 with contextlib.suppress(IsADirectoryError, NotADirectoryError, FileExistsError):
-                    inputfiles.back_up(project.name, override.PREVIOUS_INPUTS, change.path, change.present)
+                    inputfiles.back_up(project, override.PREVIOUS_INPUTS, change.path, change.present)
             if change.wanted:
                 inputfiles.write(change.path, change.wanted, change.present)
             elif change.discards_content:
                 change.path.unlink()
             elif not any(change.path.iterdir()):
                 change.path.rmdir()
-        inputfiles.write_manifest(project.name, {path: each.digest for path, each in inputs.files.items()})
-    except OSError as error:
-        where = Path(error.filename).parent if error.filename else project.folder
-        what = f"the files in {where} cannot be written: {os_error_text(error)}; no container was changed"
-        raise Failed(what, "correct that, and repeat the command") from None
+        except OSError as error:
+            what = f"{change.path} cannot be written: {os_error_text(error)}; no container was changed"
+            raise Failed(what, "correct that, and repeat the command") from None
+
+
+def affected_services(inputs: Inputs, changes: list[Change]) -> set[str]:
+    """Return the services in whose mounts a file changes."""
+    paths = [each.path for each in changes if each.changes_files]
+    found = set()
+    for source, users in inputs.mounts.items():
+        root = inputmounts.resolve(Path(source), Path(inputs.folder))
+        if any(each.is_relative_to(root) for each in paths):
+            found |= users
+    return found
 
 
 def require_unchanged(inputs: Inputs) -> None:
@@ -109,38 +131,51 @@ def require_unchanged(inputs: Inputs) -> None:
     links = {path for path, each in inputs.files.items() if stat.S_ISLNK(each.mode) and not each.is_mounted}
     edited = _forbidden_files(inputs)
     for path in inputs.compose_reads | links:
-        if _digest(inputfiles.read(Path(path), folder)) != inputs.files[path].digest:
+        if inputfiles.read_digest(Path(path), folder) != inputs.files[path].digest:
             edited.add(path)
     if edited:
         raise Failed(f"{format_names(edited)} was edited during the deployment", REPEAT)
 
 
-def _plan_changes(inputs: Inputs, manifest: Manifest, *, is_origin: bool) -> list[Change]:
-    """Return the changes in the order in which to make them. Raises Failed."""
+def _require_source_unchanged(inputs: Inputs) -> None:
+    edited = _forbidden_files(inputs)
+    for path, entry in inputs.files.items():
+        if (
+            not entry.is_rewritable
+            and inputfiles.read_digest(Path(path), Path(inputs.folder)) != entry.digest
+        ):
+            edited.add(path)
+    if edited:
+        raise Failed(f"{min(edited)} was edited during the deployment; no container was changed", REPEAT)
+
+
+def plan_changes(inputs: Inputs, last: Manifest, forced: Collection[str] = ()) -> list[Change]:
+    """Return the changes in order. A service's rewrite stays unless it is ``forced``. Raises Failed."""
     folder = Path(inputs.folder)
     changes = []
-    for key in (*sorted(_obsolete_paths(inputs, manifest), reverse=True), *sorted(inputs.files)):
+    for key in (*sorted(_obsolete_paths(inputs, last), reverse=True), *sorted(inputs.files)):
         path = Path(key)
-        name = str(path.relative_to(folder)) if folder in path.parents else key
         present = inputfiles.read(path, folder)
-        change = Change(path, name, present, inputs.files.get(key), manifest.digests.get(key))
-        if not _is_needed(change):
-            continue
-        if is_origin and (
-            manifest.deployment == inputs.last_deployment or _digest(present) != change.deployed
-        ):
-            if change.wanted and change.wanted.is_rewritable:
+        wanted = inputs.files.get(key)
+        if present and wanted and present.is_folder and wanted.is_folder and not wanted.is_mounted:
+            # A folder may protect a secret, so it gets no wider mode. Those above the project are not ours.
+            mode = present.mode & (wanted.mode | ~0o055)
+            if mode == present.mode or not path.is_relative_to(folder):
                 continue
-            raise Failed(f"{name} was edited during the deployment; no container was changed", REPEAT)
-        _check_replaceable(change, inputs)
-        changes.append(change)
+            wanted = msgspec.structs.replace(wanted, mode=mode)
+        change = Change(
+            path, inputedits.display_name(key, inputs.folder), present, wanted, last.digests.get(key)
+        )
+        if _is_needed(change) or (key in forced and change.discards_content):
+            _check_replaceable(change, inputs)
+            changes.append(change)
     return changes
 
 
-def _obsolete_paths(inputs: Inputs, manifest: Manifest) -> set[str]:
+def _obsolete_paths(inputs: Inputs, last: Manifest) -> set[str]:
     folder = Path(inputs.folder)
     found = _forbidden_files(inputs)
-    for path in map(Path, manifest.digests.keys() - inputs.files.keys()):
+    for path in map(Path, last.digests.keys() - inputs.files.keys()):
         is_deleted = is_within(path, inputs.mirrored) and not is_within(path, inputs.per_host)
         if is_deleted and folder in path.parents and inputmounts.resolve(path.parent, folder) == path.parent:
             found.add(str(path))
@@ -162,8 +197,6 @@ def _is_needed(change: Change) -> bool:
         return False  # the origin has nothing new, so keep what the service has written
     if present.digest != wanted.digest:
         return True
-    if wanted.is_folder and not wanted.is_mounted:
-        return False
     return present.mode != wanted.mode or (present.uid, present.gid) != wanted.local_owner(present)
 
 
@@ -188,99 +221,46 @@ def _check_replaceable(change: Change, inputs: Inputs) -> None:
         raise refusal(what, "copy it here yourself, or move it into the project's folder")
 
 
-def _check_same_project(project: Project, replaced: list[Path]) -> None:
-    """Raise Failed if a first deployment would replace the files of another application."""
-    if not replaced:
-        return
-    label = "com.docker.compose.project"
-    in_folder = f"--filter=label={label}.working_dir={project.folder}"
-    names = dockercli.run_for_output(
-        None, "ps", "--all", in_folder, f'--format={{{{.Label "{label}"}}}}'
-    ).split()
-    if project.name in names:
-        return
-    services = set[str]()
-    for path in {*replaced} & {project.folder / name for name in override.BASES}:
-        with contextlib.suppress(Failed, OSError):
-            services.update(*(map(str, each.get("services") or ()) for each in references.read_yaml(path)))
-    if names or (services and services.isdisjoint(project.services)):
-        raise refusal(
-            f"{project.folder} has another application on this host ({format_names({*names} or services)})",
-            "move one of the two to another folder; if the other is finished, remove it",
-        )
-
-
-def _check_written_paths(inputs: Inputs, plan: Plan, changes: list[Change]) -> None:
-    """Raise Failed if the inputs differ from files that a service may have written on this host."""
-    never_data = inputs.compose_reads | inputs.forbidden
-    for service, mount, root in _written_mounts(plan):
-        below = [
-            each for each in changes if each.path.is_relative_to(root) and str(each.path) not in never_data
-        ]
-        hints = ["copy the right version yourself, so that the hosts agree", PER_HOST.format(mount["source"])]
-        if data.CONFIG_FILE.fullmatch(mount["target"]) and root.is_file():
-            differs = any(each.discards_edit and each.wanted and each.wanted.is_rewritable for each in below)
-            hints.append("if the service only reads it, mount it :ro")
-        else:
-            differs = any(each.changes_files for each in below)
-            if is_within(root, inputs.mirrored) and _extra_files(inputs, root):
-                differs = True
-        if differs:
-            raise refusal(
-                f"{mount['source']} differs on this host, where {service} may have written to it", *hints
-            )
-
-
-def _written_mounts(plan: Plan) -> Iterator[tuple[str, Record, Path]]:
-    """Yield the service, mount and path of this host's writable bind mounts that have files."""
-    folder = plan.project.folder
-    recorded = [each for each in plan.before.data.values() if each["host"] == plan.me]
-    for writer in (*plan.before.started(plan.me), *recorded):
-        for mount in writer["mounts"]:
-            source = mount["source"]
-            is_bind = source.startswith((".", "/")) and not data.HOST_PATH.fullmatch(source)
-            if is_bind and has_files(folder / source):
-                yield writer["service"], mount, inputmounts.resolve(folder / source, folder)
-
-
-def _extra_files(inputs: Inputs, root: Path) -> set[str]:
-    """Return this host's files at or below a path that the origin lacks."""
-    paths = itertools.islice(inputmounts.walk(root, inputs.per_host), 2 * inputmounts.FILES_MAX)
-    return {str(each) for each in paths if each.is_file()} - inputs.files.keys()
-
-
-def _check_no_data_is_replaced(inputs: Inputs, changes: list[Change]) -> None:
-    """Raise Failed if a mount that is configuration on the origin seems to be data on this host."""
-    for source in sorted(inputs.mounts):
-        root = inputmounts.resolve(Path(source), Path(inputs.folder))
-        if any(each.discards_edit and each.path.is_relative_to(root) for each in changes):
-            _, why = inputmounts.list_configuration(root, inputs.per_host)
-            if why:
-                what = f"{source} differs on this host, and is not replaced because {why}"
-                raise refusal(what, "move it away if it is outdated", PER_HOST.format(source))
-
-
 def _check_uncopied(inputs: Inputs, plan: Plan) -> None:
     """Raise Failed if a service of this host would lack files that are not copied."""
     for mount in inputs.uncopied:
-        users = format_names(mount.users.intersection(plan.starting()))
-        if not users or not mount.expected:
+        if not (users := format_names(mount.users.intersection(plan.starting()))):
             continue
         what = f"{users} mounts {mount.name}, which is not copied because {mount.why}"
-        hint = PER_HOST.format(mount.name)
+        hint = DECLARE.format(mount.name)
         if missing := [each for each in mount.expected if each not in inputs.paths() and not has_files(each)]:
             raise refusal(
                 f"{what}, and this host lacks {abbreviate_names(missing)}",
-                "copy it here yourself, or mount only configuration from within the project's folder",
-                hint,
+                "copy it here yourself",
+                f"or {hint}",
             )
-        warn(f"{what}, so this host's copy may differ; {hint}")
+        warn(f"{what}, so this host's copy may differ from the origin's; {hint}")
+
+
+def _check_secrets_stay_private(inputs: Inputs) -> None:
+    """Raise Failed if only a folder above the project protects a secret, and that folder is open here."""
+
+    def is_open(path: Path) -> bool:
+        mode = inputs.files[str(path)].mode
+        if str(path) in inputs.secrets:
+            return bool(mode & stat.S_IROTH)
+        if path.exists() and not path.is_relative_to(inputs.folder):
+            mode = path.stat().st_mode
+        return bool(mode & stat.S_IXOTH)
+
+    for path in map(Path, sorted(inputs.secrets)):
+        closed = [each for each in path.parents if not inputs.files[str(each)].mode & stat.S_IXOTH]
+        if closed and all(map(is_open, (path, *path.parents))):
+            raise refusal(
+                f"all users of this host could read {path}, because {closed[0]} is open here",
+                f"close that folder here, or on the origin, run: chmod o= {shlex.quote(str(path.parent))}",
+            )
 
 
 def _warnings(inputs: Inputs, changes: list[Change]) -> Iterator[str]:
     removed = {str(each.path) for each in changes}
     for root in sorted(inputs.mirrored):
-        if extra := sorted(_extra_files(inputs, Path(root)) - removed):
+        if extra := sorted(inputedits.list_files(root, inputs.per_host) - inputs.files.keys() - removed):
             yield f"this host also has {abbreviate_names(extra)}; remove any such file that is outdated"
     for change in changes:
         entry = change.wanted

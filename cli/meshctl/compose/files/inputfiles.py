@@ -1,4 +1,4 @@
-"""Reads and writes single inputs, and the manifest that lists those of a host's last deployment."""
+"""Reads, writes and backs up single inputs."""
 
 import contextlib
 import grp
@@ -13,6 +13,8 @@ import msgspec
 
 from meshctl.compose.files import override
 from meshctl.setup.files import replace_atomically
+
+FOLDER_DIGEST = f"{stat.S_IFDIR:o}:{hashlib.sha256().hexdigest()}"
 
 
 class Entry(msgspec.Struct):
@@ -47,21 +49,15 @@ class Entry(msgspec.Struct):
         """Return the uid and gid for this host's copy. Here, the same numbers may be another person's."""
         if self.needs_same_ids:
             return self.uid, self.gid
-        if present and present.is_folder == self.is_folder:
-            return present.uid, present.gid
         uid = gid = 0
         with contextlib.suppress(KeyError):
             uid = pwd.getpwnam(self.user).pw_uid if self.user else self.uid
         with contextlib.suppress(KeyError):
             gid = grp.getgrnam(self.group).gr_gid if self.group else self.gid
+        if present and present.is_folder == self.is_folder:
+            is_for_group = (self.mode >> 3) & ~self.mode & (stat.S_IROTH | stat.S_IXOTH)
+            return present.uid, gid if is_for_group else present.gid
         return uid, gid
-
-
-class Manifest(msgspec.Struct):
-    """The inputs that the last deployment gave this host."""
-
-    deployment: str = ""  # a random id
-    digests: dict[str, str] = {}  # by path
 
 
 def read(path: Path, folder: Path) -> Entry | None:
@@ -79,6 +75,12 @@ def read(path: Path, folder: Path) -> Entry | None:
     with contextlib.suppress(KeyError):
         entry.group = grp.getgrgid(entry.gid).gr_name
     return entry
+
+
+def read_digest(path: Path, folder: Path) -> str | None:
+    """Return the digest of a path if it exists."""
+    entry = read(path, folder)
+    return entry.digest if entry else None
 
 
 def write(path: Path, entry: Entry, present: Entry | None) -> None:
@@ -111,28 +113,16 @@ def user_name(uid: int) -> str:
     return ""
 
 
-def read_manifest(project: str) -> Manifest:
-    """Return a project's manifest, which is empty before the first deployment."""
-    with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-        return msgspec.json.decode((override.inputs_folder(project) / "manifest").read_bytes(), type=Manifest)
-    return Manifest()
-
-
-def write_manifest(project: str, digests: dict[str, str]) -> None:
-    """Record the inputs of a new deployment."""
-    content = msgspec.json.encode(Manifest(secrets.token_hex(8), digests))
-    replace_atomically(_private_folder(project) / "manifest", content, 0o600)
-
-
 def back_up(project: str, group: str, path: Path, entry: Entry) -> Path:
     """Save a file where only root can read it, and return the copy's path."""
-    copy = _private_folder(project) / group / path.relative_to("/")
+    copy = private_folder(project) / group / path.relative_to("/")
     copy.parent.mkdir(parents=True, exist_ok=True)
     write(copy, entry, None)
     return copy
 
 
-def _private_folder(project: str) -> Path:
+def private_folder(project: str) -> Path:
+    """Create and return the folder for a project's state that only root can read."""
     override.create_state_folder()
     folder = override.inputs_folder(project)
     folder.mkdir(0o700, exist_ok=True)

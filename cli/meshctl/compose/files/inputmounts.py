@@ -1,8 +1,8 @@
-"""Decides which of the paths that containers mount are configuration, and which may be data."""
+"""Decides whether each mount is copied, is data, or is each host's own."""
 
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,6 +14,8 @@ from meshctl.compose.model.project import Project
 # A larger mount counts as data.
 FILES_MAX = 2000
 SIZE_MAX_MIB = 16
+DECLARED_FACTOR = 16  # a mount that the placement names in `copy` may be this many times larger
+COPIED, DATA, OWN = "copied", "data", "each host's own"  # the classes of mounts
 DATA_FILE = re.compile(r"PG_VERSION|ibdata1|WiredTiger|MANIFEST-\d+|.*\.(rdb|aof|ibd|mdb|sst|wal|duckdb|log)")
 DATA_FOLDERS = ("data", "pgdata", "db", "media", "upload", "uploads", "backup", "backups")
 SQLITE_HEADER = b"SQLite format 3\0"
@@ -31,38 +33,76 @@ class InputMount(NamedTuple):
     store: DataMount
     contents: list[Path]  # the path with its links resolved, and all below it; empty if missing or not copied
     obstacle: str = ""  # why it is not copied
+    is_declared: bool = False  # whether the placement names it in `copy`
 
     @property
     def is_rewritable(self) -> bool:
         """Whether this is a configuration file that its service may rewrite, as Redis does."""
-        return not all(map(NEVER_REWRITTEN.fullmatch, self.store.written_at))
+        return not self.is_declared and not all(map(NEVER_REWRITTEN.fullmatch, self.store.written_at))
 
 
 def find(project: Project, placement: Placement) -> Iterator[InputMount]:
-    """Yield the mounts, except writable data, sockets, and paths of which each host has its own."""
-    per_host = per_host_paths(project, placement)
-    stores = [
+    """Yield the mounts, except writable or declared data, and paths of which each host has its own."""
+    per_host = named_paths(project, placement.per_host)
+    copies = named_paths(project, placement.copy)
+    declared = named_paths(project, placement.data)
+    stores = [each for each in data.mounts_and_files(project) if each.path]
+    stores = [each for each in stores if each.path in copies or not data.HOST_PATH.fullmatch(str(each.path))]
+    written = [
         each
-        for each in data.mounts_and_files(project)
-        if each.path and not data.HOST_PATH.fullmatch(str(each.path))
+        for each in stores
+        if each.path in declared
+        or (each.written_at and not _is_config_file(each) and each.path not in copies)
     ]
-    written = [each for each in stores if each.written_at and not _is_config_file(each)]
     for store in stores:
         path = Path(str(store.path))
         if store.kind == "volume" or store in written or is_within(path, per_host) or path.is_socket():
             continue
         real = resolve(path, project.folder)
+        is_declared = path in copies
+        others = [each for each in written if not (is_declared and each.path in per_host)]
         contents: list[Path] = []
-        obstacle = _location_obstacle(store, real, project.folder, written)
+        obstacle = _location_obstacle(store, real, project.folder, others, is_declared=is_declared)
         if not obstacle and real.exists():
-            contents, obstacle = list_configuration(real, per_host)
-        yield InputMount(path, store, contents, obstacle)
+            contents, obstacle = _list_configuration(real, per_host, is_declared=is_declared)
+        yield InputMount(path, store, contents, obstacle, is_declared)
 
 
-def per_host_paths(project: Project, placement: Placement) -> list[Path]:
-    """Return the files and folders that per_host names."""
-    names = {*placement.per_host} - project.volumes.keys() - project.networks.keys()
-    return [Path(os.path.normpath(project.folder / name)) for name in names]
+def classify(project: Project, placement: Placement) -> dict[str, str]:
+    """Return the class of each mount, by its name. Raises Failed if a declared one cannot be copied."""
+    per_host = named_paths(project, placement.per_host)
+    candidates = {each.store.name: each for each in find(project, placement)}
+    found = {}
+    for store in data.mounts_and_files(project):
+        path = Path(store.path or "")
+        mount = candidates.get(store.name)
+        if mount and mount.obstacle and mount.is_declared:
+            what = f"{store.name} cannot be copied, because {mount.obstacle}"
+            raise data.refusal(
+                what, "mount a smaller folder within the project's, or build it into the image"
+            )
+        if mount and not mount.obstacle:
+            found[store.name] = COPIED if mount.contents else OWN
+        elif path in named_paths(project, placement.data):
+            found[store.name] = DATA
+        else:
+            is_named = is_within(path, per_host) or not {store.name, store.source}.isdisjoint(
+                placement.per_host
+            )
+            is_own = is_named or data.HOST_PATH.fullmatch(str(path)) or path.is_socket()
+            found[store.name] = OWN if is_own else DATA
+    return found
+
+
+def describe(classes: Mapping[str, str]) -> list[str]:
+    """List the classes of mounts for --dry-run."""
+    return [f"mount {name} is {kind}" for name, kind in sorted(classes.items())]
+
+
+def named_paths(project: Project, names: Collection[str]) -> list[Path]:
+    """Return the files and folders in one of the placement's lists."""
+    paths = {*names} - project.volumes.keys() - project.networks.keys()
+    return [Path(os.path.normpath(project.folder / name)) for name in paths]
 
 
 def is_within(path: Path, others: Collection[Path | str]) -> bool:
@@ -89,7 +129,9 @@ def _is_config_file(store: DataMount) -> bool:
     return all(map(data.CONFIG_FILE.fullmatch, store.written_at)) and os.path.isfile(str(store.path))
 
 
-def _location_obstacle(store: DataMount, real: Path, folder: Path, written: list[DataMount]) -> str:
+def _location_obstacle(
+    store: DataMount, real: Path, folder: Path, written: list[DataMount], *, is_declared: bool
+) -> str:
     if real == folder:
         return "it is the project's whole folder"
     if not real.is_relative_to(folder) and (store.kind == "folder" or real.is_dir()):
@@ -99,24 +141,29 @@ def _location_obstacle(store: DataMount, real: Path, folder: Path, written: list
         if path.is_relative_to(real) or real.is_relative_to(path):
             return f"a service may write to {other.name}"
     for _, target in sorted(store.mounted):
-        if real.is_dir() and Path(target).name in DATA_FOLDERS:
+        if real.is_dir() and Path(target).name in DATA_FOLDERS and not is_declared:
             return f"a folder at {target} usually has data"
     return ""
 
 
-def list_configuration(root: Path, per_host: Collection[Path | str]) -> tuple[list[Path], str]:
+def _list_configuration(
+    root: Path, per_host: Collection[Path], *, is_declared: bool
+) -> tuple[list[Path], str]:
     """Return the contents of a mount, or else the reason not to copy them."""
     found = []
     size = 0
+    factor = DECLARED_FACTOR if is_declared else 1
     try:
         for path in walk(root, per_host):
             found.append(path)
             size += 0 if path.is_dir() else path.lstat().st_size
-            if len(found) > FILES_MAX or size > SIZE_MAX_MIB << 20:
-                return [], f"it has more than {FILES_MAX} files or {SIZE_MAX_MIB} MiB"
+            if len(found) > FILES_MAX * factor or size > SIZE_MAX_MIB * factor << 20:
+                return [], f"it has more than {FILES_MAX * factor} files or {SIZE_MAX_MIB * factor} MiB"
             if path.name != path.name.encode(errors="replace").decode():
                 return [], f"the name {os.fsencode(path.name)!r} is not UTF-8"
-            if not path.is_symlink() and not path.is_dir() and _is_data_file(path):
+            if path.is_symlink() or path.is_dir():
+                continue
+            if not path.is_file() or (not is_declared and _is_data_file(path)):
                 return [], f"{path.name} seems to be a database, log or socket"
     except OSError as error:
         return [], f"{error.filename} cannot be read"
@@ -124,7 +171,7 @@ def list_configuration(root: Path, per_host: Collection[Path | str]) -> tuple[li
 
 
 def _is_data_file(path: Path) -> bool:
-    if DATA_FILE.fullmatch(path.name) or not path.is_file():
+    if DATA_FILE.fullmatch(path.name):
         return True
     with path.open("rb") as stream:
         return stream.read(len(SQLITE_HEADER)) == SQLITE_HEADER

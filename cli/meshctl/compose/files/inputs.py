@@ -2,12 +2,13 @@
 
 import os
 import re
+import stat
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import msgspec
 
-from meshctl.compose.files import inputfiles, inputmounts, override, references
+from meshctl.compose.files import inputfiles, inputmounts, manifest, override, references
 from meshctl.compose.files.inputfiles import Entry
 from meshctl.compose.files.inputmounts import InputMount, is_within
 from meshctl.compose.model import data
@@ -18,31 +19,49 @@ from meshctl.errors import os_error_text
 
 
 class Uncopied(msgspec.Struct):
-    """A read-only mount that the hosts of its services must already have."""
+    """A mount that is not copied, although the origin has files in it and the placement gives it no class."""
 
     name: str
     why: str
     users: set[str]
-    expected: list[str]  # paths at which the origin has files
+    expected: list[str]  # the paths of a read-only mount that the hosts of its services must already have
+
+
+class Placeholder(msgspec.Struct):
+    """An empty file or folder that the user has prepared for services to write to."""
+
+    entry: Entry
+    users: set[str]
 
 
 class Inputs(msgspec.Struct):
     """A project's inputs, as the origin has them. All paths are absolute."""
 
     folder: str
-    variables: dict[str, str | None]  # None means that the variable must not be set
-    last_deployment: str = ""  # the id in the origin's manifest when the files were read
+    classes: dict[str, str] = {}  # of all mounts, by name
     files: dict[str, Entry] = {}
-    mounts: set[str] = set()  # the sources of the copied mounts
+    mounts: dict[str, set[str]] = {}  # the services of each copied mount, by its source
     compose_reads: set[str] = set()  # those of the files that Compose or meshctl itself reads
+    secrets: set[str] = set()  # environment files, secrets, and mounted files that not all users can read
+    missing: set[str] = set()  # files and mounts that the project names, and that the origin lacks
     forbidden: set[str] = set()  # files that Compose loads by default, and that the origin lacks
     mirrored: set[str] = set()  # at and below these paths, the origin has nothing but ``files``
     per_host: set[str] = set()  # the exceptions to ``mirrored``
     uncopied: list[Uncopied] = []
+    placeholders: dict[str, Placeholder] = {}
 
     def paths(self) -> frozenset[str]:
         """Return the files and mounted folders that each host has after the installation."""
         return frozenset(self.mounts).union(path for path, entry in self.files.items() if not entry.is_folder)
+
+    def digests(self) -> dict[str, str]:
+        """Return the digest of each path."""
+        return {path: entry.digest for path, entry in self.files.items()}
+
+    def without_contents(self) -> "Inputs":
+        """Return the inputs for a host that leaves the project."""
+        files = {path: msgspec.structs.replace(entry, content=b"") for path, entry in self.files.items()}
+        return msgspec.structs.replace(self, files=files)
 
 
 def find_variables(command: Compose, exported: Mapping[str, str]) -> dict[str, str | None]:
@@ -54,32 +73,42 @@ def collect(
     command: Compose, project: Project, placement: Placement, variables: Mapping[str, str | None]
 ) -> Inputs:
     """Read a project's inputs. Raises Failed."""
-    manifest = inputfiles.read_manifest(project.name)
-    inputs = Inputs(str(project.folder), dict(variables), manifest.deployment)
-    inputs.per_host = {*map(str, inputmounts.per_host_paths(project, placement))}
+    inputs = Inputs(str(project.folder), inputmounts.classify(project, placement))
+    inputs.per_host = {*map(str, inputmounts.named_paths(project, placement.per_host))}
     try:
-        _add_compose_files(inputs, command, project)
+        _add_compose_files(inputs, command, project, variables)
         for mount in inputmounts.find(project, placement):
             _add_mount(inputs, mount)
+        _add_writable_mounts(inputs, project, placement)
     except OSError as error:
         raise data.refusal(f"{error.filename} cannot be read: {os_error_text(error)}") from None
+    for each in project.secrets.values():
+        if (path := Path(each.get("file", "").replace("$$", "$"))).is_file() and str(path) in inputs.mounts:
+            inputs.secrets.add(str(_add_path(inputs, path)))
     # A former input that is still mounted may be data now, or its host may have the only copy.
     stores = data.mounts_and_files(project)
     mounted = [inputmounts.resolve(Path(each.path), project.folder) for each in stores if each.path]
-    for path in map(Path, manifest.digests):
+    for path in map(Path, manifest.read_base(project.name, project.folder).digests):
         if not os.path.lexists(path) and not is_within(path, mounted):
             inputs.mirrored.add(str(path))
     return inputs
 
 
-def _add_compose_files(inputs: Inputs, command: Compose, project: Project) -> None:
+def _add_compose_files(
+    inputs: Inputs, command: Compose, project: Project, variables: Mapping[str, str | None]
+) -> None:
     folder = project.folder
-    exported = {name: value for name, value in inputs.variables.items() if value is not None}
-    named = references.find(command._replace(name=project.name), exported).files
-    for path in {*named, *_seccomp_profiles(project), folder / FILE, folder / ".env"}:
+    exported = {name: value for name, value in variables.items() if value is not None}
+    named = references.find(command._replace(name=project.name), exported)
+    for path in {*named.files, *_seccomp_profiles(project), folder / FILE, folder / ".env"}:
         if path.is_file():
-            inputs.compose_reads.add(str(_add_path(inputs, path)))
-        elif path.name == ".env" and folder in path.parents:
+            real = str(_add_path(inputs, path))
+            inputs.compose_reads.add(real)
+            if path in named.env_files or path.name == ".env":
+                inputs.secrets.add(real)
+            continue
+        inputs.missing.add(str(path))
+        if path.name == ".env" and folder in path.parents:
             inputs.forbidden.add(str(path))
         else:
             inputs.mirrored.add(str(path))
@@ -101,20 +130,42 @@ def _add_mount(inputs: Inputs, mount: InputMount) -> None:
     if mount.obstacle:
         paths = folder.glob("[!.]*") if mount.path == folder else [mount.path]
         expected = [str(each) for each in paths if has_files(each) and not override.is_loader_path(each)]
-        inputs.uncopied.append(Uncopied(mount.store.name, mount.obstacle, mount.store.users, expected))
+        if expected:
+            inputs.uncopied.append(Uncopied(mount.store.name, mount.obstacle, mount.store.users, expected))
         return
     if not mount.contents:
+        inputs.missing.add(str(mount.path))
         return
     root, *below = mount.contents
     if root.is_dir():
         if not below and mount.store.seems_to_be_a_file:
-            return  # Docker has created it in place of a missing file
+            inputs.missing.add(str(mount.path))  # Docker has created it in place of a missing file
+            return
         inputs.mirrored.add(str(root))
-    inputs.mounts.add(str(mount.path))
+    inputs.mounts.setdefault(str(mount.path), set()).update(mount.store.users)
     for path in (_add_path(inputs, mount.path), *below):
         entry = _add_entry(inputs, path)
         entry.is_mounted = True
         entry.is_rewritable |= mount.is_rewritable
+        if not entry.is_folder and not entry.mode & stat.S_IROTH:
+            inputs.secrets.add(str(path))
+
+
+def _add_writable_mounts(inputs: Inputs, project: Project, placement: Placement) -> None:
+    declared = inputmounts.named_paths(project, placement.data)
+    for store in data.declared_mounts(project):
+        path = Path(store.path or "")
+        kind = inputs.classes[store.name]
+        if store.kind != "folder" or not store.written_at or kind == inputmounts.COPIED:
+            continue
+        if has_files(path):
+            if kind == inputmounts.DATA and path not in declared:
+                inputs.uncopied.append(Uncopied(store.name, "it is writable", store.users, []))
+        elif project.folder in path.parents and path.exists() and not path.is_symlink():
+            entry = inputfiles.read(path, project.folder)
+            if entry and not (entry.is_folder and store.seems_to_be_a_file):
+                entry.is_rewritable = True
+                inputs.placeholders[str(path)] = Placeholder(entry, store.users)
 
 
 def _add_path(inputs: Inputs, path: Path) -> Path:

@@ -7,6 +7,7 @@ The host's part is an override file in STATE. A file in the project's folder, th
 import contextlib
 import json
 import os
+import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -46,14 +47,9 @@ def locate_user_files(
 
     An option that is not given keeps the value that it had in the last `up`.
     """
-    # Like Compose, keep the symbolic links in the shell's path. Bind mounts would change otherwise.
-    shells = Path(os.environ.get("PWD", ""))
-    here = shells if shells.is_absolute() and shells.resolve() == Path.cwd() else Path.cwd()
-    folder = Path(os.path.normpath(here / files[0])).parent if files else here
-    options: Record = {}
-    for path in _generated_loader_files(folder):
-        with contextlib.suppress(ValueError, IndexError, TypeError):
-            options |= json.loads(path.read_text().splitlines()[1].removeprefix(OPTIONS))
+    here = _current_folder()
+    folder = project_folder(files)
+    options = _remembered_options(folder, name or os.environ.get("COMPOSE_PROJECT_NAME"))
     for key, paths in (("files", files), ("env_files", env_files)):
         if paths:
             options[key] = [os.path.relpath(here / one, folder) for one in paths]
@@ -69,13 +65,45 @@ def locate_user_files(
     return Compose(folder, own, options.get("name"), env_files), options
 
 
+def project_folder(files: Sequence[str]) -> Path:
+    """Return the project's folder, given the values of --file."""
+    return Path(os.path.normpath(_current_folder() / files[0])).parent if files else _current_folder()
+
+
+def _current_folder() -> Path:
+    # Like Compose, keep the symbolic links in the shell's path. Bind mounts would change otherwise.
+    shells = Path(os.environ.get("PWD", ""))
+    return shells if shells.is_absolute() and shells.resolve() == Path.cwd() else Path.cwd()
+
+
+def _remembered_options(folder: Path, project: str | None) -> Record:
+    """Return the options of the last `up` in a folder: of the named project, or else of any."""
+    options: Record = {}
+    with contextlib.suppress(OSError, ValueError, IndexError, KeyError, TypeError):
+        if project and project != deployed_project(folder):
+            by_folder = json.loads(host_override_path(project).read_text().rpartition(OPTIONS)[2])
+            options |= by_folder[str(folder)]
+        else:
+            for path in generated_loader_files(folder):
+                options |= json.loads(path.read_text().splitlines()[1].removeprefix(OPTIONS))
+    return options
+
+
+def deployed_project(folder: Path) -> str:
+    """Return the project that `up` has last deployed from a folder, even under another path, or ""."""
+    for path in generated_loader_files(folder):
+        if found := re.search(rf'"{re.escape(str(STATE))}/([\w-]+)\.yaml"', path.read_text()):
+            return found[1]
+    return ""
+
+
 def host_override_path(project: str) -> Path:
     """Return the path of the override file with this host's part."""
     return STATE / f"{project}.yaml"
 
 
 def inputs_folder(project: str) -> Path:
-    """Return the folder with the manifest and the backups of a project's inputs. Only root can read it."""
+    """Return the folder with a project's manifest, revisions and backups. Only root can read it."""
     return STATE / f"{project}.inputs"
 
 
@@ -122,12 +150,18 @@ def check_loader_is_used(compose: Compose) -> None:
         raise Failed(f"COMPOSE_FILE must end with the generated file {loader.name}, {purpose}", hint)
 
 
+def write_part(compose: Compose, options: Record, project: str, text: str) -> None:
+    """Write this host's part. It has the options too, because another project may take over the loader."""
+    remembered = json.dumps({str(compose.folder): options})
+    write_state_file(host_override_path(project), f"{text}{OPTIONS}{remembered}\n")
+
+
 def write_override_files(compose: Compose, options: Record, project: str, text: str) -> None:
     """Write this host's part and the loader."""
     # Compose takes an include that starts with the main file for a cycle, so an empty file comes first.
     empty = STATE / ".empty.yaml"
     write_state_file(empty, "services: {}\n")
-    write_state_file(host_override_path(project), text)
+    write_part(compose, options, project, text)
     include: Record = {
         "path": [str(empty), *compose.files, str(host_override_path(project))],
         "project_directory": ".",
@@ -157,7 +191,7 @@ def write_override_files(compose: Compose, options: Record, project: str, text: 
 def remove_override_files(compose: Compose, project: str) -> None:
     """Remove the files that ``write_override_files`` wrote."""
     listed = [compose.folder / each for each in _files_from_environment(compose.folder, compose.env_files)]
-    for path in (*_generated_loader_files(compose.folder), host_override_path(project)):
+    for path in (*generated_loader_files(compose.folder), host_override_path(project)):
         path.unlink(missing_ok=True)
         if path in listed:  # Compose fails without it
             path.write_text(f"{MARK}\nservices: {{}}\n")
@@ -219,14 +253,15 @@ def _json(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _generated_loader_files(folder: Path) -> list[Path]:
+def generated_loader_files(folder: Path) -> list[Path]:
+    """Return the loader in a folder, if it has one."""
     paths = (folder / BASES[0], folder / OVERRIDES[0])
     return [path for path in paths if path.is_file() and path.read_bytes().startswith(MARK.encode())]
 
 
 def is_loader_path(path: Path) -> bool:
     """Return whether the loader is at this path, or will be."""
-    return path in _generated_loader_files(path.parent) or (path.name == OVERRIDES[0] and not path.exists())
+    return path in generated_loader_files(path.parent) or (path.name == OVERRIDES[0] and not path.exists())
 
 
 def _default_compose_files(folder: Path) -> list[str]:
@@ -234,7 +269,7 @@ def _default_compose_files(folder: Path) -> list[str]:
         [
             name
             for name in names
-            if (folder / name).exists() and folder / name not in _generated_loader_files(folder)
+            if (folder / name).exists() and folder / name not in generated_loader_files(folder)
         ]
         for names in (BASES, OVERRIDES)
     )

@@ -30,6 +30,7 @@ class References:
 
     exported: Mapping[str, str]  # the user's environment
     files: set[Path] = field(default_factory=set)  # including those that do not exist
+    env_files: set[Path] = field(default_factory=set)  # those of the files that may have passwords
     names: set[str] = field(default_factory=set)
     visited: set[tuple[object, ...]] = field(default_factory=set)  # ends circular references
 
@@ -81,6 +82,7 @@ class References:
 
     def _add_env_file(self, path: Path) -> None:
         self.files.add(path)
+        self.env_files.add(path)
         if path.is_file():
             text = re.sub(r"(?m)^[ \t]*#.*", "", path.read_text("utf-8-sig", "replace"))
             self._add_interpolated(text)

@@ -1,6 +1,7 @@
 """The options that select a project, which all ``meshctl compose`` commands share."""
 
 import os
+import re
 from typing import NamedTuple
 
 import click
@@ -53,6 +54,16 @@ class Selection(NamedTuple):
         """Return the command for the user's own files, and the options to remember. Raises Failed."""
         command, options = override.locate_user_files(self.files, self.name, self.env_files)
         return command._replace(profiles=self.profiles), options
+
+    def project_name(self) -> str:
+        """Return the project's name, if possible without its files, which may be broken. Raises Failed."""
+        name = self.name or os.environ.get("COMPOSE_PROJECT_NAME")
+        if not (self.files or self.env_files):
+            name = name or override.deployed_project(override.project_folder(()))
+        name = name or self.locate()[0].read().name
+        if not re.fullmatch("[a-z0-9][a-z0-9_-]*", name):
+            raise Failed(f"{name} is not a valid project name; nothing was changed", "see docker compose ls")
+        return name
 
 
 def host_name(invocation: Invocation, *, changing: bool) -> str:

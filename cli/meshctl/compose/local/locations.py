@@ -5,7 +5,7 @@ import time
 from collections.abc import Sequence
 
 from meshctl.client import Client
-from meshctl.compose.files import override
+from meshctl.compose.files import history, override
 from meshctl.compose.model import data, survey
 from meshctl.compose.model.data import DataMount
 from meshctl.compose.model.paths import has_files, modified_ms
@@ -80,6 +80,8 @@ def forget(client: Client, project: str, services: Sequence[str]) -> list[str]:
             warn(f"{why}; if it still runs {name}, that container gets calls again when the host returns")
     if not services:
         _remove_data_file(project)
+        if not any(map(now.containers, now.hosts)):
+            history.remove(project)
     return names
 
 

@@ -36,6 +36,7 @@ class Rollout:
     options: UpOptions
     check_files: Callable[[], None] = lambda: None  # raises Failed if Compose must not use the files any more
     balanced: dict[str, str] = field(default_factory=dict)  # the label meshd.service, by service
+    stale: set[str] = field(default_factory=set)  # the services whose containers mount replaced files
     _retiring: list[Record] = field(default_factory=list)  # the containers that have yet to be removed
 
     @property
@@ -93,6 +94,17 @@ class Rollout:
         if kept := sorted(stopped.intersection(plan.local())):
             # Unlike a removal, this passes anonymous volumes on to the new containers.
             self.compose.run(*self._up, "--no-start", "--force-recreate", *kept)
+
+    def prepare_to_leave(self, remembered: Record) -> None:
+        """Like ``prepare``, for a host that only removes containers, and keeps its former files."""
+        plan = self.plan
+        locations.record_plan(self.client, plan)
+        override.write_part(self.original, remembered, plan.project.name, override.part(plan, {}))
+        self._retiring = plan.retiring()
+
+    def create(self, services: Collection[str]) -> None:
+        """Create or update the containers of services without starting them."""
+        self.compose.run(*self._up, "--no-start", *services)
 
     def make_room(self, services: Collection[str]) -> None:
         """Remove the old containers that would keep services from starting."""
@@ -185,7 +197,12 @@ class Rollout:
     def _awaited_dependencies(self, name: str) -> dict[str, Record]:
         project = self.plan.project
         wanted = project.dependencies(name).items()
-        return {other: how for other, how in wanted if other in project.enabled and project.scale(other)}
+        return {
+            other: how
+            for other, how in wanted
+            if other in project.enabled and project.scale(other)
+            if not (self.options.skip_jobs and project.is_awaited_to_complete(other))
+        }
 
     def _wait_reasons(self, now: Survey, name: str, *, skip_optional: bool) -> Iterator[str]:
         """Yield what a service still waits for. Raises Failed if a required dependency has failed."""
@@ -212,7 +229,7 @@ class Rollout:
                 for other, how in self._awaited_dependencies(each["service"]).items()
             )
         }
-        forced = {*names}.intersection(self.options.recreate)
+        forced = {*names} & self.stale.union(self.options.recreate)
         replicas = [
             each for each in live if not self.options.no_drain and self._has_other_replicas(each["service"])
         ]
@@ -236,7 +253,7 @@ class Rollout:
                 self.compose.run(*self._up, "--no-start", "--force-recreate", *sorted(forced))
             # --no-deps keeps completed jobs from running again. But if Compose 2.26 created a container with
             # it, the next plain `up` would take that container for outdated.
-            self.compose.run(*self._up, "--no-start", *names)
+            self.create(names)
             retiring.release_ports(self.client, plan, {*names} - self.balanced.keys())
             self.compose.run(*self._up, "--detach", "--no-deps", "--no-recreate", *names)
         locations.record_started(self.client, plan)

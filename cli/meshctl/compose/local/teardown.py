@@ -2,11 +2,11 @@
 
 import contextlib
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Set
 
 from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose.files import override
+from meshctl.compose.files import history, override
 from meshctl.compose.model import data, networks, placement, survey
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.project import Compose, Project
@@ -43,6 +43,7 @@ def remove_part(client: Client, me: str, compose: Compose, project: Project) -> 
         if each["Name"] in own or any(each["Options"]["network"] == one["name"] for one in created):
             dockercli.remove_network(each, None)
     override.remove_override_files(compose, project.name)
+    history.prune(project.name, [each for each in history.read(project.name) if each.is_good][-1:])
     for each in containers:
         for mount in (one for one in each["mounts"] if data.ANONYMOUS.fullmatch(one["source"])):
             if any(store.source == mount["source"] for store in stores):
@@ -75,8 +76,8 @@ def remove_unused_services(client: Client, project: str, names: Collection[str] 
                 client.delete("services", service["id"])
 
 
-def remove_from_cluster(client: Client, me: str, project: Project) -> None:
-    """Remove the project's networks and services, unless a host may still have containers."""
+def remove_from_cluster(client: Client, me: str, project: Project, foreign: Set[str] = frozenset()) -> None:
+    """Remove the project's networks and services, unless a host, except the ``foreign``, has containers."""
     stores = data.declared_mounts(project)
     now = survey.query_hosts(client, project.name)
     for host in sorted({host for each in stores for host in each.recorded(now)} - {me}):
@@ -86,7 +87,7 @@ def remove_from_cluster(client: Client, me: str, project: Project) -> None:
     with contextlib.suppress(Failed):
         hosts |= placement.read(project.folder / placement.FILE, "").all_hosts()
     silent = now.silent().keys() & hosts
-    if others := silent | {host for host in now.hosts if now.containers(host)}:
+    if others := silent | {host for host in now.hosts if now.containers(host) and host not in foreign}:
         note(f"to remove the rest of the project, also run this command on {format_names(others)}")
         return
     if now.data:

@@ -32,6 +32,7 @@ ANONYMOUS_VOLUME = "anonymous volume"
 NETWORK_VOLUME = "network volume"
 NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs")
 ANONYMOUS = re.compile(r"[0-9a-f]{64}")
+COPY_HINT = "if services only read a file or folder, mount it with :ro, or name it in the placement's `copy`"
 
 
 @dataclass
@@ -44,6 +45,7 @@ class DataMount:
     path: PurePath | None = None  # the host's folder, also for a volume that is bound to one
     mounted: set[tuple[str, str]] = field(default_factory=set)  # each service that mounts it, and where
     written_at: set[str] = field(default_factory=set)  # its paths in the containers that may write to it
+    is_declared: bool = False  # whether the placement says that it is data
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
@@ -61,6 +63,8 @@ class DataMount:
     @property
     def is_disposable(self) -> bool:
         """Whether the store has only logs, a cache or a configuration file. A named volume always counts."""
+        if self.is_declared:
+            return False
         return self.kind != "volume" and all(DISPOSABLE_PATH.fullmatch(target) for _, target in self.mounted)
 
     @property
@@ -202,7 +206,9 @@ def tied_to_a_host(project: Project, stores: Iterable[DataMount]) -> Iterator[Da
                     yield DataMount(
                         store.name, store.source, NETWORK_VOLUME, None, {(service, target)}, {target}
                     )
-        elif not HOST_PATH.fullmatch(str(store.path)) and not (store.is_per_service and store.is_disposable):
+        elif store.is_declared or not (
+            HOST_PATH.fullmatch(str(store.path)) or (store.is_per_service and store.is_disposable)
+        ):
             yield store
 
 
@@ -215,7 +221,7 @@ def select(where: str, names: Iterable[str], stores: Collection[DataMount], proj
         matching = [each.source for each in stores if name in (each.name, each.source)]
         matching = matching or [each.source for each in stores if each.path == path]
         service, _, target = name.partition(":")
-        if path in files and where == "per_host" and not matching:
+        if path in files and where in ("per_host", "copy", "data") and not matching:
             continue
         if not matching and not (target.startswith("/") and service in project.services):
             require_known_names(where, "volume or folder", [name], [each.name for each in stores])

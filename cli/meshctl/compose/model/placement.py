@@ -22,6 +22,8 @@ class Placement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     default: str  # the host of every service that ``services`` does not name
     encrypted: bool = False
     per_host: tuple[str, ...] = ()  # the volumes and folders of which each host may have its own
+    copy: tuple[str, ...] = ()  # the mounts that `up --all` copies, whatever they look like
+    data: tuple[str, ...] = ()  # the mounts that stay with their service, whatever they look like
     services: dict[str, str | tuple[str, ...]] = {}
     balance: dict[str, bool | str] = {}  # by service: words for its label meshd.service, or on or off
     ssh: dict[str, str] = {}  # by host: its ssh destination, if that is not its name
@@ -47,9 +49,7 @@ def read(path: Path, me: str) -> Placement:
         raise Failed(what, f"write it in this form:\n{example}") from None
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         why = "it is not UTF-8 text" if isinstance(error, UnicodeError) else str(error).replace("$.", "")
-        hint = (
-            f"default, encrypted and per_host come before [services] and the other tables, as in:\n{example}"
-        )
+        hint = f"default and the other settings come before [services] and all tables, as in:\n{example}"
         raise Failed(f"{path} is invalid: {why}; nothing was changed", hint) from None
     for service in placement.services:
         if not placement.hosts(service):

@@ -30,6 +30,8 @@ class UpOptions(msgspec.Struct, frozen=True):
     pull: str | None = None
     no_drain: bool = False
     remove_orphans: bool = False
+    overwrite: tuple[str, ...] = ()
+    skip_jobs: bool = False  # as in a rollback
 
 
 class Plan(NamedTuple):
@@ -48,6 +50,7 @@ class Plan(NamedTuple):
     all_hosts: bool = False  # whether `up --all` carries out all hosts' plans together
     incoming: Set[str] = frozenset()  # the absolute paths that it copies here before anything starts
     removes_orphans: bool = False
+    prepared: Set[str] = frozenset()  # the empty files and folders that it creates here if they are missing
 
     @property
     def confirmed(self) -> Set[str]:

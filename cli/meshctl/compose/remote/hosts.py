@@ -7,13 +7,14 @@ has a worker too, which reads the project.
 import contextlib
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
-from meshctl.compose.files import inputs
+from meshctl.compose.files import history, inputs, override
 from meshctl.compose.files.selection import Selection
 from meshctl.compose.local import interrupts
-from meshctl.compose.model import placement, survey
+from meshctl.compose.model import balance, placement, survey
 from meshctl.compose.model.placement import Placement, format_names, require_known_names
 from meshctl.compose.model.project import Compose, Project
 from meshctl.compose.model.survey import Survey
@@ -25,6 +26,12 @@ from meshctl.lab import compose as lab
 from meshctl.listing import Record
 from meshctl.report import warn
 
+# The keys of a service that say where it may run, and what its containers occupy.
+STRUCTURE = {
+    *("image", "container_name", "depends_on", "deploy", "scale", "profiles", "restart", "ports", "expose"),
+    *("networks", "network_mode", "mac_address", "ipc", "pid", "volumes", "volumes_from", "tmpfs"),
+}
+
 
 class Source(NamedTuple):
     """A project as the origin has read it."""
@@ -34,6 +41,15 @@ class Source(NamedTuple):
     project: Project
     placement: Placement
     variables: dict[str, str | None]  # those that the project takes from the user's environment
+
+    def without_secrets(self) -> "Source":
+        """Return only what a host needs to remove its containers. Any other setting may have a password."""
+        services = {}
+        for name, config in self.project.services.items():
+            labels = {key: value for key, value in config.get("labels", {}).items() if key == balance.LABEL}
+            services[name] = {key: config[key] for key in config.keys() & STRUCTURE} | {"labels": labels}
+        project = self.project._replace(services=services, configs={}, secrets={})
+        return self._replace(project=project, variables={})
 
 
 class Group:
@@ -68,10 +84,27 @@ class Group:
 
     def connect_others(self, *, optional: bool) -> None:
         """Start the other hosts' workers. Raises Failed, or with ``optional`` warns of missing hosts."""
+        needed, former = self.origin.call(find_other_hosts)
+        self.connect_members(needed, self.placement.ssh, self.project.folder, optional=optional)
+        self.connect_members(former, self.placement.ssh, self.project.folder, optional=True)
+        blank = self.source.without_secrets()
+        on_each(
+            self.connections.values(),
+            lambda each: each.call(set_project, blank if self.is_leaving(each.name) else self.source),
+        )
+
+    def is_leaving(self, host: str) -> bool:
+        """Return whether a connected host is no longer one of the project's, and so gets no secrets."""
+        return host != self.origin.name and host not in self.placement.all_hosts()
+
+    def connect_members(
+        self, members: list[Record], destinations: Mapping[str, str], folder: Path, *, optional: bool
+    ) -> None:
+        """Start some members' workers. Raises Failed, or with ``optional`` warns of missing hosts."""
         started = []
-        for member in self.origin.call(find_other_hosts):  # in turn, because ssh may ask the user
+        for member in members:  # in turn, because ssh may ask the user
             name = member["name"]
-            destination = self.placement.ssh.get(name, name)
+            destination = destinations.get(name, name)
             user = f" as {ssh.sudo_user()}" if ssh.sudo_user() else ""
             hint = (
                 f"check that this works{user}: ssh -t {shlex.quote(destination)} sudo meshctl status\n"
@@ -79,7 +112,7 @@ class Group:
                 f"to go on without {name} while it is down, remove it from the placement"
             )
             with _warning_of_failure(optional):
-                if lab_host := lab.find_host(destination, self.source.command.folder):
+                if lab_host := lab.find_host(destination, folder):
                     command = lab_host.argv(*ssh.local_command(str(lab_host.socket)))
                 else:
                     command = ssh.remote_command(destination, name, member["address"])
@@ -90,7 +123,6 @@ class Group:
                 _check_identity(connection, member_id)
                 self.connections[connection.name] = connection
         self.connections = dict(sorted(self.connections.items()))
-        on_each(self.connections.values(), lambda each: each.call(set_project, self.source))
 
     def disconnect(self) -> None:
         """Stop all workers, and wait until they have reached a safe point."""
@@ -111,16 +143,27 @@ class Group:
 @contextlib.contextmanager
 def connect(api_socket: str, selection: Selection, *, optional: bool = False) -> Iterator[Group]:
     """Connect to the project's hosts. With ``optional``, skip unreachable ones. Raises Failed."""
+    with start(api_socket) as group:
+        group.source = group.origin.call(read_project, selection, os.getcwd(), user_environment())
+        group.connect_others(optional=optional)
+        yield group
+
+
+@contextlib.contextmanager
+def start(api_socket: str) -> Iterator[Group]:
+    """Start only the origin's worker. Raises Failed."""
     interrupts.treat_signals_as_ctrl_c()
-    exported = {name: os.fsencode(value).decode(errors="replace") for name, value in os.environ.items()}
     group = Group(api_socket)
     try:
         group.connect_origin()
-        group.source = group.origin.call(read_project, selection, os.getcwd(), exported)
-        group.connect_others(optional=optional)
         yield group
     finally:
         group.disconnect()
+
+
+def user_environment() -> dict[str, str]:
+    """Return this process's variables, which sudo may keep from the origin's worker."""
+    return {name: os.fsencode(value).decode(errors="replace") for name, value in os.environ.items()}
 
 
 @contextlib.contextmanager
@@ -152,8 +195,7 @@ def identify(session: Session) -> tuple[str, str]:
 @operation
 def read_project(session: Session, selection: Selection, folder: str, exported: dict[str, str]) -> Source:
     """Read the project as Compose would in the user's folder and environment."""
-    os.chdir(folder)
-    os.environ.update({key: exported[key] for key in exported if key == "PWD" or key.startswith("COMPOSE_")})
+    _enter(folder, exported)
     command, options = selection.locate()
     variables = inputs.find_variables(command, exported)
     placed = placement.read(command.folder / placement.FILE, session.me)
@@ -161,6 +203,20 @@ def read_project(session: Session, selection: Selection, folder: str, exported: 
     source = Source(command, options, command.read(), placed, variables)
     set_project(session, source)
     return source
+
+
+@operation
+def find_project(
+    _session: Session, selection: Selection, folder: str, exported: dict[str, str]
+) -> tuple[str, Path]:
+    """Return the project's name and folder, even if its files are missing or broken."""
+    _enter(folder, exported)
+    return selection.project_name(), override.project_folder(selection.files)
+
+
+def _enter(folder: str, exported: dict[str, str]) -> None:
+    os.chdir(folder)
+    os.environ.update({key: exported[key] for key in exported if key == "PWD" or key.startswith("COMPOSE_")})
 
 
 @operation
@@ -190,8 +246,8 @@ def survey_hosts(session: Session, project: str) -> Survey:
 
 
 @operation
-def find_other_hosts(session: Session) -> list[Record]:
-    """Return the other members that the placement names, or that have containers of the project."""
+def find_other_hosts(session: Session) -> tuple[list[Record], list[Record]]:
+    """Return the other members that are placed or have containers, and those that were placed last time."""
     now = survey.query_hosts(session.client, session.project.name)
     placed = session.placement.all_hosts()
     require_known_names("the placement", "host", [*placed, *session.placement.ssh], now.hosts)
@@ -199,8 +255,17 @@ def find_other_hosts(session: Session) -> list[Record]:
         if host not in placed and (services := now.hosts[host]["last_services"]):
             warn(f"{why}; it may still run {format_names(services)}, so repeat the command when it is back")
     names = placed.union(filter(now.containers, now.hosts)) - {session.me}
+    # After `down`, a host that is no longer placed may still have edits.
+    former = {host for each in history.read(session.project.name)[-1:] for host in each.hosts}
+    former &= now.hosts.keys() - now.silent().keys() - names - {session.me}
+    return find_members(session, sorted(names)), find_members(session, sorted(former))
+
+
+@operation
+def find_members(session: Session, names: list[str]) -> list[Record]:
+    """Return the members with these names."""
     # A replaced machine may still be listed under its successor's name.
     members = sorted(session.client.get("members"), key=lambda each: each["state"] == "alive")
     by_name = {each["name"]: each for each in members if not each["gone"]}
-    require_known_names("the placement", "host", names, by_name)
-    return [by_name[name] for name in sorted(names)]
+    require_known_names("the command", "host", names, by_name)
+    return [by_name[name] for name in names]

@@ -1,0 +1,83 @@
+"""The manifest, which says what the last deployment gave this host. Any other content is an edit."""
+
+import contextlib
+import os
+from pathlib import Path
+
+import msgspec
+
+from meshctl.compose.files import inputfiles, override
+from meshctl.compose.model.placement import FILE
+from meshctl.setup.files import replace_atomically
+
+ANCESTORS_MAX = 1000
+
+
+class Manifest(msgspec.Struct):
+    """A host's manifest of one project. Release 0.2.2161 reads and writes only the first two fields."""
+
+    deployment: str = ""  # the revision's id
+    digests: dict[str, str] = {}  # by absolute path
+    folder: str = ""
+    ancestors: list[str] = []  # the ids of the earlier revisions that this one includes
+    secrets: set[str] = set()  # the paths that may be deleted only with the user's word
+    mounts: set[str] = set()  # the copied mounts that this host's services use
+    fetched: dict[str, str] = {}  # the digests of other hosts' edits that `fetch` has brought here since
+
+    def ids(self) -> list[str]:
+        """Return the ids of all revisions that the host has had or superseded."""
+        return [*self.ancestors, self.deployment] if self.deployment else []
+
+    def files(self) -> dict[str, str]:
+        """Return the digests of the files and links, without those of the folders."""
+        return {path: digest for path, digest in self.digests.items() if digest != inputfiles.FOLDER_DIGEST}
+
+    def moved_path(self, path: str, folder: str) -> str:
+        """Return where a path is once the project has moved to ``folder``."""
+        if self.folder and Path(path).is_relative_to(self.folder):
+            return str(folder / Path(path).relative_to(self.folder))
+        return path
+
+    def moved_to(self, folder: str) -> "Manifest":
+        """Return the manifest for the same files in another folder."""
+        return Manifest(
+            self.deployment,
+            {self.moved_path(path, folder): digest for path, digest in self.digests.items()},
+            folder,
+            self.ancestors,
+            {self.moved_path(path, folder) for path in self.secrets},
+            {self.moved_path(path, folder) for path in self.mounts},
+            {self.moved_path(path, folder): digest for path, digest in self.fetched.items()},
+        )
+
+
+def read(project: str) -> Manifest:
+    """Return a project's manifest, which is empty before the first deployment."""
+    with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+        found = msgspec.json.decode(
+            (override.inputs_folder(project) / "manifest").read_bytes(), type=Manifest
+        )
+        if not found.folder:  # written by 0.2.2161
+            placements = [path for path in map(Path, found.digests) if path.name == FILE]
+            found.folder = min((str(path.parent) for path in placements), key=len, default="")
+        return found
+    return Manifest()
+
+
+def read_all() -> dict[str, Manifest]:
+    """Return the manifests of this host's projects."""
+    return {path.stem: read(path.stem) for path in sorted(override.STATE.glob("*.inputs"))}
+
+
+def read_base(project: str, folder: Path) -> Manifest:
+    """Return the manifest on which the files in a folder are based. A second copy of the folder has none."""
+    found = read(project)
+    is_elsewhere = os.path.exists(found.folder) and os.path.realpath(found.folder) != os.path.realpath(folder)
+    return Manifest() if is_elsewhere else found.moved_to(str(folder))
+
+
+def write(project: str, manifest: Manifest) -> None:
+    """Replace a project's manifest."""
+    ancestors = [each for each in dict.fromkeys(manifest.ancestors) if each != manifest.deployment]
+    content = msgspec.json.encode(msgspec.structs.replace(manifest, ancestors=ancestors[-ANCESTORS_MAX:]))
+    replace_atomically(inputfiles.private_folder(project) / "manifest", content, 0o600)
