@@ -18,32 +18,33 @@ def check(command: Compose, project: Project, options: UpOptions, given_name: st
     if is_deliberate or override.host_override_path(project.name).exists():
         return
     with contextlib.suppress(PermissionError):  # a dry run needs no root
-        for former, is_copy in _former_names(command, project):
-            what = f"this folder's files have been deployed as the project {former}"
-            if is_copy:
-                warn(f"{what} from another folder; {project.name} is a second project, with its own data")
-                continue
-            raise refusal(
-                f"{what}, whose containers and data the project {project.name} would not get",
-                KEEP_NAME.format(former),
-                f"to start a separate project, add: -p {project.name}",
-            )
+        for former, is_same_folder in _former_names(command, project):
+            what = f"these files have been deployed as the project {former}"
+            if is_same_folder:
+                raise refusal(
+                    f"{what}, whose containers and data the project {project.name} would not get",
+                    KEEP_NAME.format(former),
+                    f"to start a separate project, add: -p {project.name}",
+                )
+            warn(f"{what} from another folder; {project.name} is a second project, with its own data")
 
 
 def _former_names(command: Compose, project: Project) -> Iterator[tuple[str, bool]]:
-    """Yield each project that has had these files, and whether its own folder still exists elsewhere."""
+    """Yield each project that has had these files, and whether that was in this very folder."""
     folder = project.folder
     known = manifest.read_all()
     if project.name in known and known[project.name].folder == str(folder):
         return
     main = folder / command.files[0]
     named = override.deployed_project(folder)
-    for name in known.keys() - {project.name}:
+    for name in sorted(known.keys() - {project.name}):
         last = known[name]
         is_copy = os.path.exists(last.folder) and not folder.samefile(last.folder)
         services = [each.content.services.keys() for each in history.read(name)]
         is_alike = project.services.keys() in services or (
             last.moved_to(str(folder)).digests.get(str(main)) == inputfiles.read_digest(main, folder)
         )
-        if name == named or (is_alike and not is_copy):
-            yield name, is_copy
+        if name == named:
+            yield name, not is_copy
+        elif is_alike and not is_copy:  # `down` has removed the loader, or this is a new checkout
+            yield name, last.folder == str(folder) or last.inode == folder.stat().st_ino

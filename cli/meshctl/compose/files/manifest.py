@@ -23,6 +23,7 @@ class Manifest(msgspec.Struct):
     secrets: set[str] = set()  # the paths that may be deleted only with the user's word
     mounts: set[str] = set()  # the copied mounts that this host's services use
     fetched: dict[str, str] = {}  # the digests of other hosts' edits that `fetch` has brought here since
+    inode: int = 0  # the folder's, which a rename keeps
 
     def ids(self) -> list[str]:
         """Return the ids of all revisions that the host has had or superseded."""
@@ -79,5 +80,8 @@ def read_base(project: str, folder: Path) -> Manifest:
 def write(project: str, manifest: Manifest) -> None:
     """Replace a project's manifest."""
     ancestors = [each for each in dict.fromkeys(manifest.ancestors) if each != manifest.deployment]
-    content = msgspec.json.encode(msgspec.structs.replace(manifest, ancestors=ancestors[-ANCESTORS_MAX:]))
+    inode = os.stat(manifest.folder).st_ino
+    content = msgspec.json.encode(
+        msgspec.structs.replace(manifest, ancestors=ancestors[-ANCESTORS_MAX:], inode=inode)
+    )
     replace_atomically(inputfiles.private_folder(project) / "manifest", content, 0o600)

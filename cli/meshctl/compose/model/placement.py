@@ -22,11 +22,11 @@ class Placement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     default: str  # the host of every service that ``services`` does not name
     encrypted: bool = False
     per_host: tuple[str, ...] = ()  # the volumes and folders of which each host may have its own
-    copy: tuple[str, ...] = ()  # the mounts that `up --all` copies, whatever they look like
-    data: tuple[str, ...] = ()  # the mounts that stay with their service, whatever they look like
     services: dict[str, str | tuple[str, ...]] = {}
     balance: dict[str, bool | str] = {}  # by service: words for its label meshd.service, or on or off
     ssh: dict[str, str] = {}  # by host: its ssh destination, if that is not its name
+    copy: tuple[str, ...] = ()  # the mounts that `up --all` copies, whatever they look like
+    data: tuple[str, ...] = ()  # the mounts that stay with their service, whatever they look like
 
     def hosts(self, service: str) -> frozenset[str]:
         """Return the hosts that run a service."""

@@ -4,29 +4,40 @@ from pathlib import Path
 
 import pytest
 
-from meshctl.compose.deploy.imageplan import Distribution, Image, Inventory, list_needs
+from meshctl.compose.deploy.imageplan import Distribution, Image, Inventory, Request, list_needs
 from meshctl.compose.model.project import Project
 from meshctl.errors import Failed
 
 BUILT = {"build": {}}
 NAMED = {"image": "shop-api"}
-OLD = Image("old", "amd64", 1, is_local=True, is_used=False)
+OLD = Image("old", "amd64", 1, is_local=True)
 NEW = OLD._replace(digest="new", created=2)
 PULLED_OLD = OLD._replace(is_local=False)
 PULLED_NEW = NEW._replace(is_local=False)
 ARM = OLD._replace(digest="arm", architecture="arm64")
 
 
-def distribution(config, *, hosts="b c", context=True, build=False, pull=None, **copies):
+def distribution(config, *, hosts="b c", context=True, running=(), kept=(), request=None, **given):
+    """``given`` has the options, and the image to which the name leads on each host."""
+    request = (request or Request())._replace(build=given.get("build", False), pull=given.get("pull"))
     project = Project("shop", Path(), {"api": config}, {}, {}, frozenset())
-    (need,) = list_needs(project, {host: ["api"] for host in hosts.split()}, build=build, pull=pull)
+    services = {host: ["api"] for host in hosts.split()}
+    (need,) = list_needs(project, services, build=request.build, pull=request.pull)
     inventories = {}
     for host in ("a", "b", "c", "pi"):
-        images = {need.image: copies[host]} if host in copies else {}
+        images = {need.image: given[host]} if host in given else {}
+        images |= {"kept": kept[host]} if host in kept else {}
         inventories[host] = Inventory(
-            "aarch64" if host == "pi" else "x86_64", images, ["api"] if context else []
+            "aarch64" if host == "pi" else "x86_64",
+            images,
+            ["api"] if context else [],
+            {"api": [running[host]]} if host in running else {},
         )
-    return Distribution(need, "a", inventories)
+    return Distribution(need, "a", inventories, request)
+
+
+def recording(image, **fields):
+    return Request(recorded={"shop-api": {"amd64": image.digest}}, **fields)
 
 
 def steps(config, **given):
@@ -34,8 +45,14 @@ def steps(config, **given):
     return ", ".join(f"{each.host} {each}".replace(f" image {each.need.image}", "") for each in planned)
 
 
+def chosen(config, **given):
+    found = distribution(config, **given)
+    return " ".join(found.choice(host).digest for host in found.need.hosts)
+
+
 def warnings(config, **given):
-    return " ".join(distribution(config, **given).warnings())
+    found = distribution(config, **given)
+    return " ".join(found.warnings({host: found.choice(host) for host in found.need.hosts}))
 
 
 def test_a_missing_image_is_built_once_even_if_the_origin_does_not_run_it():
@@ -62,20 +79,59 @@ def test_an_origin_without_the_dockerfile_refuses_only_a_build():
 
 
 @pytest.mark.parametrize("config", [BUILT, NAMED])
-def test_the_origins_own_image_replaces_older_ones_but_not_newer_ones(config):
+def test_a_first_deployment_takes_the_newest_image(config):
     assert steps(config, a=NEW, b=NEW, c=OLD) == "c receive from a"
     assert warnings(config, a=NEW, b=NEW, c=OLD) == ""
     assert steps(config, a=OLD, b=NEW) == "c receive from b"
-    assert "on a is outdated" in warnings(config, a=OLD, b=NEW)
 
 
 def test_a_build_wins_even_if_the_cache_gives_it_an_old_date():
     assert distribution(BUILT, a=OLD, b=NEW).source_for("b", {"a"}) == "a"
 
 
-def test_another_hosts_newer_image_counts_only_if_the_project_uses_it():
-    assert steps(BUILT, hosts="b", b=OLD, c=NEW) == ""
-    assert steps(BUILT, hosts="b", b=OLD, c=NEW._replace(is_used=True)) == "b receive from c"
+def test_an_uninvolved_hosts_newer_image_is_not_used():
+    assert chosen(BUILT, hosts="b", b=OLD, c=NEW) == "old"
+    assert chosen(NAMED, hosts="b", a=PULLED_NEW, b=PULLED_OLD) == "old"
+
+
+@pytest.mark.parametrize("config", [BUILT, NAMED])
+@pytest.mark.parametrize("host", "abc")
+def test_a_service_keeps_its_image_when_a_tag_moves(config, host):
+    given = {"running": {"b": OLD}, host: NEW}
+    assert steps(config, **given) == "c receive from b"
+    assert chosen(config, **given) == "old old"
+    assert f"{host} has a newer shop-api, which is not used; to update api, add --build" in warnings(
+        config, **given
+    )
+    assert distribution(config, **given).keeps_own_tag(host, OLD)
+
+
+def test_build_deploys_a_newer_image_that_was_made_by_hand_but_no_pulled_or_older_one():
+    assert chosen(NAMED, build=True, a=NEW, running={"b": OLD}) == "new new"
+    assert chosen(NAMED, build=True, a=PULLED_NEW, running={"b": OLD}) == "old old"
+    assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}) == "new new"
+
+
+def test_an_update_on_the_services_own_host_is_not_undone():
+    given = {"hosts": "b", "running": {"b": NEW}, "kept": {"b": OLD}}
+    assert chosen(NAMED, request=recording(OLD), **given) == "new"
+    assert chosen(NAMED, request=recording(OLD, behind={"b"}), **given) == "old"
+    assert chosen(NAMED, request=recording(OLD, is_binding=True), **given) == "old"
+
+
+def test_only_a_revision_decides_between_replicas_that_differ():
+    given = {"b": OLD, "c": NEW, "running": {"b": OLD, "c": NEW}}
+    assert chosen(BUILT, request=recording(OLD), **given) == "old old"
+    assert chosen(BUILT, **given) == "old new"
+    assert "b, c have different images" in warnings(BUILT, **given)
+
+
+def test_a_rollback_builds_nothing_and_needs_its_image():
+    config = BUILT | {"pull_policy": "build"}
+    given = {"request": recording(OLD, is_rollback=True), "a": NEW, "running": {"b": NEW}}
+    assert steps(config, kept={"b": OLD}, **given) == "c receive from b"
+    with pytest.raises(Failed, match="no host has the image shop-api"):
+        steps(config, **given)
 
 
 def test_a_registrys_image_is_pulled_where_it_is_missing():
@@ -85,15 +141,13 @@ def test_a_registrys_image_is_pulled_where_it_is_missing():
     assert steps(NAMED | {"pull_policy": "daily"}, b=PULLED_OLD) == "b pull, c pull"
 
 
-def test_different_pulled_images_cause_only_a_warning():
-    assert steps(NAMED, b=PULLED_OLD, c=PULLED_NEW) == ""
-    assert "b, c have different images" in warnings(NAMED, b=PULLED_OLD, c=PULLED_NEW)
+def test_new_replicas_get_the_same_image():
+    assert steps(NAMED, b=PULLED_OLD, c=PULLED_NEW) == "b receive from c"
     assert warnings(NAMED, hosts="b pi", b=PULLED_OLD, pi=ARM) == ""
 
 
 def test_an_image_that_is_newer_than_the_registrys_counts_as_built_by_hand():
     found = distribution(NAMED, hosts="b", a=PULLED_NEW, b=PULLED_OLD)
-    assert "a has a newer shop-api, which is not used" in next(found.warnings())
     assert found.source_for("b", fresh={"b"}) == "a"
     assert not distribution(NAMED, a=NEW, b=PULLED_OLD, pull="always").source_for("b", fresh={"b"})
 

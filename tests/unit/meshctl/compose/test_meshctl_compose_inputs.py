@@ -2,15 +2,17 @@
 
 import os
 import shutil
+import tempfile
 from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from meshctl import dockercli
 from meshctl.compose.checks import differences
-from meshctl.compose.files import inputcopies, inputdigests, inputmounts, inputs, override
+from meshctl.compose.deploy import conflicts
+from meshctl.compose.files import inputcopies, inputdigests, inputmounts, inputs, manifest, override
+from meshctl.compose.files.manifest import Manifest
 from meshctl.compose.model.placement import Placement
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, Project
@@ -78,16 +80,22 @@ class Hosts:
         found = inputs.collect(self.command, self.project, self.placement, {})
         return msgspec.msgpack.decode(msgspec.msgpack.encode(found), type=inputs.Inputs)
 
-    def deploy(self, origin="host1", found=None):
+    def deploy(self, origin="host1", found=None, overwrite=()):
+        """Run the checks and the installation of files, as `up --all` does."""
         found = found or self.collect(origin)
         lines = []
+        edits = {}
         for host in ("host1", "host2"):
             self.on(host)
-            lines += inputcopies.check(found, self.plan(), is_origin=host == origin)
+            changes = inputcopies.check(found, self.plan(), is_source=host == origin)
+            lines += (str(each) for each in changes if each.changes_files)
+            edits[host] = {str(each.path): each.present.digest for each in changes if each.discards_edit}
+        conflicts.check_edits(found, edits, (), overwrite)
         for host in ("host1", "host2"):
             self.on(host)
-            inputcopies.install(found, self.project, is_origin=host == origin)
+            inputcopies.install(found, self.plan(), edits[host], is_source=host == origin)
             inputcopies.require_unchanged(found)
+            manifest.write("shop", Manifest("id", found.digests(), found.folder))
         return lines
 
     def refuses(self, why):
@@ -104,7 +112,6 @@ class Hosts:
 @pytest.fixture
 def hosts(tmp_path, monkeypatch):
     monkeypatch.setattr(override, "STATE", tmp_path / "disk/state")
-    monkeypatch.setattr(dockercli, "run_for_output", lambda *_: "")
     return Hosts(tmp_path)
 
 
@@ -148,7 +155,7 @@ def test_a_private_mounted_file_keeps_its_uid_and_other_files_their_users_name(h
         found.files[str(hosts.folder / name)].uid = 4321
         found.files[str(hosts.folder / name)].user = user
     hosts.on("host2")
-    inputcopies.install(found, hosts.project, is_origin=False)
+    inputcopies.install(found, hosts.plan(), {}, is_source=False)
     assert [(hosts.folder / name).stat().st_uid for name in users] == [4321, 65534, 0]
 
 
@@ -185,11 +192,12 @@ def test_a_hosts_own_env_file_in_a_per_host_folder_is_refused(hosts):
 
 
 @pytest.mark.parametrize("name", [".env", "compose.override.yaml", "conf/a"])
-def test_a_hosts_own_version_is_backed_up_and_has_no_effect(hosts, name, capsys):
+def test_a_hosts_own_version_is_replaced_only_on_request_and_is_backed_up(hosts, name, capsys):
     hosts.write("host1", {"conf/a": "new"})
     hosts.write("host2", {name: "own"})
     hosts.mount(SITE)
-    hosts.deploy()
+    hosts.refuses(f"host2 has its own version of {name}")
+    hosts.deploy(overwrite=[name.partition("/")[0]])
     assert hosts.files("host2") == {"conf/a": "new"}
     assert Path(capsys.readouterr().err.split()[-1]).read_text() == "own"
     assert override.inputs_folder("shop").stat().st_mode & 0o077 == 0
@@ -221,22 +229,97 @@ def test_possible_data_is_not_copied_and_its_host_must_have_it(hosts, monkeypatc
     assert hosts.deploy() == []
 
 
-def test_a_folder_that_is_data_on_the_other_host_is_not_overwritten(hosts):
-    hosts.write("host1", {"conf/a": "old"})
-    hosts.write("host2", {"conf/a": "SQLite format 3\0"})
-    hosts.mount(SITE)
-    hosts.refuses("database")
-
-
-@pytest.mark.parametrize("name", ["conf/a", "conf/b"])
-def test_a_folder_that_a_container_has_written_must_equal_the_origins(hosts, name):
-    hosts.write("host1", {"conf/a": "old"})
-    hosts.write("host2", {"conf/a": "old"} | {name: "written"})
-    hosts.mount(SITE)
-    hosts.run_container(source="./conf", target="/conf")
-    hosts.refuses("web may have written")
-    hosts.write("host1", {"conf/a": "old"} | {name: "written"})
+def test_a_mount_that_the_placement_declares_is_copied_whatever_it_looks_like(hosts, capsys):
+    files = {"site/a.log": "1", "redis.conf": "2"}
+    hosts.write("host1", files)
+    hosts.mount("site:/srv/data", REDIS)
     hosts.deploy()
+    assert "web mounts ./site, which is not copied because it is writable" in capsys.readouterr().err
+    hosts.placement = Placement("host2", copy=("./site", "redis.conf"))
+    hosts.deploy()
+    assert hosts.files("host2") == files
+    label = hosts.label("host1")
+    hosts.write("host1", {"redis.conf": "3"})
+    assert hosts.label("host1") != label
+
+
+@pytest.mark.parametrize("mounts", [[".:/app"], ["../conf:/conf"], ["conf:/conf", "conf/rows:/rows"]])
+def test_a_declared_mount_that_cannot_be_copied_is_refused(hosts, mounts):
+    hosts.write("host1", {"conf/rows/1": "", "../conf/a": ""})
+    hosts.mount(*mounts)
+    hosts.placement = Placement("host2", copy=(mounts[0].partition(":")[0],))
+    hosts.refuses("cannot be copied")
+
+
+def test_each_mount_has_one_class(hosts):
+    hosts.write(
+        "host1", dict.fromkeys(["conf/a", "rows/1", "logs/1", "geo/1", "redis.conf", "big/a.log"], "1")
+    )
+    others = ["/etc/localtime:/etc/localtime:ro", "absent:/absent:ro", "geo:/geo:ro", "big:/big:ro"]
+    hosts.mount(SITE, REDIS, "rows:/rows", "logs:/logs", *others)
+    hosts.placement = Placement("host1", per_host=("./logs",), data=("./geo",))
+    names = {
+        inputmounts.COPIED: ["./conf", "./redis.conf"],
+        inputmounts.DATA: ["./rows", "./geo", "./big"],
+        inputmounts.OWN: ["./logs", "./absent", "/etc/localtime"],
+    }
+    assert hosts.collect().classes == {name: kind for kind in names for name in names[kind]}
+
+
+@pytest.mark.parametrize("change", ["grows", "becomes writable"])
+def test_a_copied_mount_becomes_data_only_if_the_placement_says_so(hosts, monkeypatch, change):
+    hosts.write("host1", {"conf/a": "1"})
+    hosts.mount(SITE)
+    before = hosts.collect().classes
+    if change == "grows":
+        monkeypatch.setattr(inputmounts, "FILES_MAX", 1)
+    else:
+        hosts.mount("conf:/conf")
+    with pytest.raises(Failed, match="has been copied so far"):
+        conflicts.check_classes(hosts.collect(), before, hosts.project, hosts.placement)
+    for key in ("copy", "data", "per_host"):
+        hosts.placement = Placement("host2", **{key: ("./conf",)})
+        conflicts.check_classes(hosts.collect(), before, hosts.project, hosts.placement)
+
+
+@pytest.mark.root
+def test_an_empty_data_folder_or_file_is_created_like_the_origins(hosts):
+    hosts.write("host1", {"acme.json": "", "rows/.gitkeep": ""})
+    (hosts.folder / "acme.json").chmod(0o600)
+    os.chown(hosts.folder / "rows", 2000, 2000)
+    hosts.mount("acme.json:/acme.json", "rows:/rows")
+    hosts.deploy()
+    assert hosts.files("host2") == {"acme.json": ""}
+    assert (hosts.folder / "acme.json").stat().st_mode & 0o777 == 0o600
+    assert (hosts.folder / "rows").stat().st_uid == 2000
+    hosts.write("host2", {"acme.json": "certificates"})
+    hosts.deploy()
+    assert hosts.files("host2") == {"acme.json": "certificates"}
+
+
+@pytest.mark.parametrize("closed", ["keys", "."])
+def test_a_folder_that_protects_a_secret_is_closed_on_the_other_host_too(hosts, closed):
+    hosts.write("host2", {"keys/.gitkeep": ""})
+    hosts.write("host1", {"keys/db": "1"})
+    (hosts.folder / closed).chmod(0o700)
+    hosts.secret("keys/db")
+    hosts.deploy()
+    assert (hosts.on("host2") / closed).stat().st_mode & 0o777 == 0o700
+    (hosts.on("host1") / closed).chmod(0o755)
+    hosts.deploy()
+    assert (hosts.on("host2") / closed).stat().st_mode & 0o777 == 0o700
+
+
+def test_a_secret_that_only_a_folder_above_the_project_protects_is_refused(monkeypatch):
+    with tempfile.TemporaryDirectory() as root:  # all users can reach it, unlike tmp_path
+        Path(root).chmod(0o755)
+        monkeypatch.setattr(override, "STATE", Path(root, "disk/state"))
+        hosts = Hosts(Path(root))
+        hosts.write("host1", {".env": "A=1"})
+        hosts.disk.chmod(0o700)
+        hosts.refuses("all users of this host could read")
+        hosts.on("host1").chmod(0o750)
+        hosts.deploy()
 
 
 def test_a_file_that_its_service_rewrites_is_kept_and_a_conflict_is_refused(hosts):
@@ -249,9 +332,8 @@ def test_a_file_that_its_service_rewrites_is_kept_and_a_conflict_is_refused(host
     hosts.run_container(source="./redis.conf", target="/etc/redis.conf")
     assert hosts.deploy() == []
     hosts.write("host1", {"redis.conf": "2"})
-    hosts.refuses("web may have written")
-    hosts.mount(f"{REDIS}:ro")
-    hosts.deploy()
+    hosts.refuses("own version of redis.conf")
+    hosts.deploy(overwrite=["redis.conf"])
     assert hosts.files("host2") == {"redis.conf": "2"}
 
 
@@ -284,7 +366,7 @@ def test_nothing_is_written_through_a_hosts_own_links(hosts):
     hosts.mount(SITE)
     hosts.refuses("symbolic link")
     (hosts.folder / "conf").unlink()
-    hosts.deploy()
+    hosts.deploy(overwrite=[".env"])
     assert hosts.files("host2") == {".env": "A=1", "conf/a": "1", "other/a": "own"}
 
 
@@ -301,19 +383,7 @@ def test_a_secret_outside_the_folder_replaces_only_a_deployed_copy(hosts):
 @pytest.mark.parametrize("name", ["compose.yaml", "docker-compose.yml"])
 def test_another_application_in_the_same_folder_is_refused(hosts, name):
     hosts.write("host2", {name: "services: {wiki: {}}"})
-    hosts.refuses("another application")
-
-
-def test_the_origin_restores_what_another_deployment_has_changed(hosts):
-    hosts.mount(SITE)
-    hosts.write("host1", {".env": "A=1", "conf/a": ""})
-    hosts.deploy()
-    hosts.write("host1", {".env": "A=2"})
-    waiting = hosts.collect()
-    (hosts.on("host2") / "conf/a").rename(hosts.folder / "conf/b")
-    hosts.deploy("host2")
-    hosts.deploy(found=waiting)
-    assert hosts.files("host1") == hosts.files("host2") == {".env": "A=2", "conf/a": ""}
+    hosts.refuses(f"own version of {name}")
 
 
 @pytest.mark.parametrize("edit", [{".env": "A=1"}, {".env": "A=3"}, {"compose.override.yaml": ""}])
@@ -324,7 +394,7 @@ def test_an_edit_during_the_deployment_stops_it_and_stays(hosts, edit):
     waiting = hosts.collect()
     hosts.write("host1", edit)
     with pytest.raises(Failed, match="edited during"):
-        inputcopies.install(waiting, hosts.project, is_origin=True)
+        inputcopies.install(waiting, hosts.plan(), {}, is_source=True)
     with pytest.raises(Failed, match="edited during"):
         inputcopies.require_unchanged(waiting)
     assert hosts.files("host1").items() >= edit.items()
