@@ -23,18 +23,18 @@ SILENCE_S = 12 * session.HEARTBEAT_S
 
 
 def serve(client: Client) -> None:
-    """Answer the calls on standard input until it ends, which raises KeyboardInterrupt."""
+    """Answer the calls on standard input until it ends, which may raise KeyboardInterrupt."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     interrupts.treat_signals_as_ctrl_c()
-    calls = queue.SimpleQueue[tuple[str, Any]]()
+    calls = queue.SimpleQueue[tuple[str, Any] | None]()
     requests = os.dup(0)
     with open(os.dup(1), "wb") as replies, _detached_standard_streams(), contextlib.ExitStack() as cleanup:
         state = Session(client, cleanup)
         for descriptor in (replies.fileno(), 2):
             os.write(descriptor, f"\n{session.GREETING}{session.PROTOCOL}\n".encode())
         threading.Thread(target=_read_calls, args=(requests, calls), daemon=True).start()
-        while True:
-            for reply in _run_operation(state, *calls.get()):
+        while call := calls.get():
+            for reply in _run_operation(state, *call):
                 replies.write(reply)
                 replies.flush()
 
@@ -55,7 +55,7 @@ def _run_operation(state: Session, name: str, values: list[object]) -> Iterator[
         yield session.encode(session.ERROR, (f"{error.filename or name}: {os_error_text(error)}", ""))
 
 
-def _read_calls(descriptor: int, calls: queue.SimpleQueue[tuple[str, Any]]) -> None:
+def _read_calls(descriptor: int, calls: queue.SimpleQueue[tuple[str, Any] | None]) -> None:
     def read(size: int) -> bytes:
         is_readable, _, _ = select.select([descriptor], [], [], SILENCE_S)
         return os.read(descriptor, size) if is_readable else b""
@@ -66,6 +66,7 @@ def _read_calls(descriptor: int, calls: queue.SimpleQueue[tuple[str, Any]]) -> N
             if name != session.HEARTBEAT:
                 calls.put((name, values))
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+    calls.put(None)  # Python discards a KeyboardInterrupt that it raises in a finalizer
 
 
 @contextlib.contextmanager
