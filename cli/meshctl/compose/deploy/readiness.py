@@ -4,6 +4,9 @@ import time
 from collections.abc import Collection
 from datetime import datetime
 
+import click
+
+from meshctl.compose.deploy.dockerprocess import DockerProcess
 from meshctl.compose.local import waiting
 from meshctl.compose.local.rollout import Rollout
 from meshctl.compose.local.waiting import Waiter
@@ -14,10 +17,54 @@ from meshctl.errors import Failed
 from meshctl.listing import Record
 
 SETTLE_S = 3.0  # a container that nothing checks is ready when it has run for this long
+# Many programs exit until their database is up. So restarts are tolerated for a tenth of the timeout, but at
+# least for GRACE_S. After that, the next crash of a container with CRASH_LOOP restarts ends the wait.
+GRACE_S = 20.0
+CRASH_LOOP = 3
+LOG_LINES = 10
+LOG_WIDTH = 500
+CRASHING = (
+    "see meshctl compose logs; if it only needs another service to start first, "
+    "use depends_on with service_healthy, or raise --timeout"
+)
 NOT_READY = (
     "see meshctl compose logs and meshctl status; [balance] in the placement chooses the port to check\n"
     "if the new version listens on another port, add --no-drain, which replaces all replicas at once"
 )
+
+
+class _ContainerWaiter(Waiter):
+    """A waiter that gives up early on a crash loop, and whose errors show a container's log."""
+
+    def __init__(self, timeout: float, hint: str) -> None:
+        super().__init__(timeout, hint)
+        self._grace_end = time.monotonic() + max(GRACE_S, timeout / 10)
+        self._restarts: dict[str, int] = {}  # by container id
+
+    def pause_for(self, pending: list[tuple[Record, str]]) -> None:
+        """Pause for containers, each with the reason to wait for it. Raises Failed."""
+        for container, _ in pending:
+            restarts = inspect("container", container["id"]).get("RestartCount", 0)
+            has_crashed = restarts > self._restarts.get(container["id"], restarts)
+            self._restarts[container["id"]] = restarts
+            is_late = time.monotonic() > self._grace_end
+            if restarts >= CRASH_LOOP and ((has_crashed and is_late) or self.is_over()):
+                raise _failure(
+                    container, f"{container['name']} keeps restarting ({restarts} times)", CRASHING
+                )
+        try:
+            self.pause([reason for _, reason in pending])
+        except Failed as error:
+            raise _failure(pending[0][0], error.what, error.hint) from None
+
+
+def _failure(container: Record, what: str, hint: str = "") -> Failed:
+    """Return an error whose hint starts with the last lines of a container's log."""
+    with DockerProcess("logs", f"--tail={LOG_LINES}", container["id"], errors=True) as logs:
+        text = click.unstyle(logs.output.read().decode(errors="replace"))
+    lines = [f"{container['name']} | {line.expandtabs()[:LOG_WIDTH]}" for line in text.splitlines()]
+    hint = hint or f"meshctl compose logs {container['service']}"
+    return Failed(what, "\n".join([*lines[-LOG_LINES:], hint]))
 
 
 @operation
@@ -40,21 +87,13 @@ def wait_until_ready(session: Session, services: set[str], balanced: set[str]) -
     """Wait until services are ready. Replicas of the ``balanced`` ones must also get connections."""
     rollout = session.rollout
     services = services.intersection(session.plan.starting())
-    waiter = Waiter(rollout.timeout, NOT_READY)
-    while reasons := [
-        _describe_wait(each, why)
+    waiter = _ContainerWaiter(rollout.timeout, NOT_READY)
+    while pending := [
+        (each, f"waiting for {each['name']} to become ready ({why})")
         for each in rollout.containers()
         if each["service"] in services and (why := _why_not_ready(rollout, each, balanced))
     ]:
-        waiter.pause(reasons)
-
-
-def _describe_wait(container: Record, why: str) -> str:
-    goal = f"waiting for {container['name']} to become ready"
-    # This is no failure yet, because many programs exit until their database is up.
-    if inspect("container", container["id"]).get("RestartCount", 0) > 1:
-        return f"{goal}, but it keeps restarting: see meshctl compose logs {container['service']}"
-    return f"{goal} ({why})"
+        waiter.pause_for(pending)
 
 
 def _why_not_ready(rollout: Rollout, container: Record, balanced: Collection[str]) -> str:
@@ -63,7 +102,7 @@ def _why_not_ready(rollout: Rollout, container: Record, balanced: Collection[str
     is_replica = service in balanced and service in rollout.balanced
     if container["state"] == "exited":
         if container["exit_code"] or (is_replica and service in rollout.plan.before.running(rollout.plan.me)):
-            raise Failed(f"{container['name']} has {state}", f"meshctl compose logs {service}")
+            raise _failure(container, f"{container['name']} has {state}")
         return ""
     if state not in ("running", "healthy"):
         return state
@@ -83,14 +122,14 @@ def wait_for_job(session: Session, job: str, is_earlier_run: bool) -> None:
     """Wait until a job has ended on this host. Raises Failed if this run has failed, and is required."""
     project = session.project
     hint = f"see meshctl compose logs {job}, or raise --timeout; the job runs on unless you stop it"
-    waiter = Waiter(session.rollout.timeout, hint)
+    waiter = _ContainerWaiter(session.rollout.timeout, hint)
     unfinished = ("running", "paused") if is_earlier_run else ("running", "paused", "restarting")
-    while any(each["state"] in unfinished for each in session.rollout.containers(job)):
-        waiter.pause([f"waiting for {'an earlier run of ' if is_earlier_run else ''}{job} to complete"])
+    reason = f"waiting for {'an earlier run of ' if is_earlier_run else ''}{job} to complete"
+    while pending := [each for each in session.rollout.containers(job) if each["state"] in unfinished]:
+        waiter.pause_for([(each, reason) for each in pending])
     conditions = filter(None, (project.dependencies(name).get(job) for name in project.enabled))
     if is_earlier_run or not any(each.get("required", True) for each in conditions):
         return
     for each in session.rollout.containers(job):
         if each["exit_code"]:
-            what = f"{job} did not complete: {describe_container_state(each)}"
-            raise Failed(what, f"meshctl compose logs {job}")
+            raise _failure(each, f"{job} did not complete: {describe_container_state(each)}")
