@@ -81,7 +81,8 @@ class Compose(NamedTuple):
             cwd=self.folder,
             input=text,
             capture_output=True,
-            text=True,
+            encoding="utf-8",
+            errors="replace",
             check=False,
         )
         if done.returncode:
@@ -105,7 +106,6 @@ class Compose(NamedTuple):
     def read(self) -> Project:
         """Return the project. Raises Failed."""
         done = self._capture(["config", "--format=json"])
-        said = (each.replace('\\"', '"') for each in re.findall(r'level=warning msg="(.*)"', done.stderr))
         enabled = whole = json.loads(done.stdout)
         try:  # profiles may exclude each other, so they need not be consistent
             whole = self._replace(profiles=("*",)).config("--no-consistency")
@@ -121,7 +121,7 @@ class Compose(NamedTuple):
             frozenset(enabled.get("services") or ()),
             whole.get("configs") or {},
             whole.get("secrets") or {},
-            tuple(dict.fromkeys(said)),
+            tuple(dict.fromkeys(parse_warnings(done.stderr))),
         )
 
     def _argv(self, args: Iterable[str]) -> list[str]:
@@ -134,6 +134,11 @@ class Compose(NamedTuple):
             *(f"--profile={each}" for each in self.profiles),
             *args,
         ]
+
+
+def parse_warnings(output: str) -> list[str]:
+    """Return the messages of the warnings in Compose's standard error output."""
+    return [each.replace('\\"', '"') for each in re.findall(r'level=warning msg="(.*)"', output)]
 
 
 def inspect(kind: str, name: str) -> Record:

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, Concatenate, ParamSpec, TypeVar, cast, get_args, get_type_hints
 
+from meshctl.compose.model.project import parse_warnings
 from meshctl.compose.remote import session, ssh
 from meshctl.compose.remote.session import Session
 from meshctl.errors import EXIT_UNREACHABLE, EXIT_USAGE, Failed, Unreachable
@@ -26,6 +27,9 @@ REDUNDANT = re.compile(
 )
 TERMINAL = "/dev/tty"
 SSH_FAILED = 255  # the exit status of ssh for its own errors
+# A script that greets like a worker, waits for an empty line, and runs its arguments.
+GREET = f"echo; echo {session.GREETING}{session.PROTOCOL}"
+ATTACHED = f'{GREET}; ({GREET}) >&2; read -r line && exec "$@"'
 
 
 class Terminal:
@@ -42,6 +46,8 @@ class Terminal:
         if REDUNDANT.fullmatch(line):
             return
         line = line.removeprefix("note: ")
+        for message in parse_warnings(line):  # Compose repeats them at each call
+            line = f"warning: Compose says: {message}"
         with self._lock, contextlib.suppress(OSError):
             if line.startswith("warning: "):
                 warning = (host if "this host" in line else "", line)
@@ -76,12 +82,13 @@ class Connection:
         pipe = subprocess.PIPE
         self.name = name
         self._hint = hint
-        self._terminal = terminal
+        self.terminal = terminal
         self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0)
         self._requests = cast("IO[bytes]", self._process.stdin)
         self._replies = cast("IO[bytes]", self._process.stdout)
         self._startup_lines = queue.SimpleQueue[str]()  # ends with "" if the process does
         self._is_logged_in = False
+        self._is_attached = False
         self._sending = threading.Lock()
         self._stopping = threading.Event()
         self._relay = threading.Thread(target=self._relay_output, daemon=True)
@@ -94,6 +101,29 @@ class Connection:
 
     def wait_for_worker(self) -> None:
         """Answer sudo, and wait until the worker takes calls. Raises Failed."""
+        self._wait_for_greeting()
+        threading.Thread(target=self._send_heartbeats, daemon=True).start()
+
+    def attach(self) -> int:
+        """Give this process's standard streams to a program that ATTACHED starts, and return its exit status.
+
+        Neither sudo nor a login script can then touch the user's data. Raises Failed.
+        """
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(self._process.terminate)
+            self.wait_for_login()
+            self._wait_for_greeting()
+            self._is_attached = True
+            self._send(b"\n")
+            with self._requests:
+                cleanup.callback(subprocess.Popen(["cat"], stdout=self._requests).kill)
+            with self._replies:
+                copy_status = subprocess.call(["cat"], stdin=self._replies)
+            status = self._process.wait() or copy_status
+            self._relay.join(1)
+        return status if status >= 0 else 128 - status
+
+    def _wait_for_greeting(self) -> None:
         greeting = self._wait_for_line(session.GREETING)
         if (protocol := greeting.removeprefix(session.GREETING)) != session.PROTOCOL:
             raise Failed(
@@ -103,7 +133,6 @@ class Connection:
             )
         while self._replies.readline() not in (f"{greeting}\n".encode(), b""):
             continue  # the output of a login script
-        threading.Thread(target=self._send_heartbeats, daemon=True).start()
 
     def call(self, function: Callable[Concatenate[Session, P], R], *args: P.args, **_: P.kwargs) -> R:
         """Run an operation with positional arguments, and return its result. Raises Failed."""
@@ -122,7 +151,7 @@ class Connection:
 
     def show(self, line: str) -> None:
         """Print a line under the host's name."""
-        self._terminal.show(self.name, line)
+        self.terminal.show(self.name, line)
 
     def stop(self) -> None:
         """Tell the worker to stop at the next safe point."""
@@ -146,7 +175,7 @@ class Connection:
             if line.startswith(start):
                 return line
             if line == ssh.PASSWORD_PROMPT:
-                self._send(f"{self._terminal.sudo_password(self.name, was_wrong=has_answered)}\n".encode())
+                self._send(f"{self.terminal.sudo_password(self.name, was_wrong=has_answered)}\n".encode())
                 has_answered = True
             elif not self._is_logged_in:  # a banner may ask the user to do something
                 self.show(line)
@@ -172,6 +201,10 @@ class Connection:
         rest = b""
         with cast("IO[bytes]", self._process.stderr) as output:
             while chunk := output.read(65536):
+                if self._is_attached:
+                    sys.stderr.buffer.write(chunk)
+                    sys.stderr.flush()
+                    continue
                 *lines, rest = (rest + chunk).replace(prompt, b"\n%s\n" % prompt).split(b"\n")
                 for line in filter(None, (each.decode(errors="replace").strip() for each in lines)):
                     if has_started:
@@ -225,3 +258,26 @@ def on_each(connections: Iterable[Connection], action: Callable[[Connection], R]
         if failure := outcomes.get():
             raise failure
     return {name: results[name] for name in sorted(results)}
+
+
+def check_on_each(connections: Iterable[Connection], check: Callable[[Connection], R]) -> dict[str, R]:
+    """Like ``on_each``, but wait for all hosts, and raise the first one's refusal.
+
+    A refusal that all hosts give is about the project, so it does not get a host's name.
+    """
+    refusals: dict[str, Failed] = {}
+
+    def run(connection: Connection) -> Any:
+        try:
+            return check(connection)
+        except Failed as error:
+            refusals[connection.name] = error
+
+    results = on_each(connections, run)
+    if not refusals:
+        return results
+    first = refusals[min(refusals)]
+    reason, *others = {error.what.removeprefix(f"{host}: ") for host, error in refusals.items()}
+    if others or len(refusals) < len(results) or "this host" in reason:
+        raise first
+    raise Failed(reason, first.hint)

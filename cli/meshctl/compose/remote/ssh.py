@@ -1,6 +1,6 @@
 """Builds the command lines that start a worker as root, on this host or over the user's OpenSSH client.
 
-The remote command is constant. All names, paths and values travel on the worker's standard input.
+A worker's command is constant. All names, paths and values travel on its standard input.
 """
 
 import contextlib
@@ -9,6 +9,8 @@ import shlex
 import shutil
 import socket
 import subprocess
+import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from meshctl.children import module_command_line
@@ -21,7 +23,12 @@ AS_ROOT = (
     f'echo >&2; echo {LOGGED_IN} >&2; [ "$(id -u)" = 0 ] && exec "$@"; exec sudo -S -p {PASSWORD_PROMPT} "$@"'
 )
 # Ctrl-C reaches all of the terminal's processes, but ssh must keep running until the workers have stopped.
-IGNORING_SIGINT = ("sh", "-c", 'trap "" INT; exec "$@"', "sh")
+# The signal is also blocked, because the client of a ControlMaster handles it even if it was ignored.
+WITHOUT_SIGINT = """import os, signal, sys
+signal.signal(signal.SIGINT, signal.SIG_IGN)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+os.execvp(sys.argv[1], sys.argv[1:])"""
+WORKER = ("meshctl", "compose", "worker")
 DEFAULT_OPTIONS = {
     "ConnectTimeout": 15,
     "ServerAliveInterval": 10,
@@ -35,15 +42,20 @@ def local_command(api_socket: str) -> list[str]:
     return ["setsid", "sh", "-c", AS_ROOT, "sh", *worker]
 
 
-def remote_command(destination: str, name: str, address: str) -> list[str]:
-    """Return the command that starts a worker on the member with this name and address. Raises Failed."""
+def remote_command(destination: str, name: str, address: str, program: Sequence[str] = WORKER) -> list[str]:
+    """Return the command that starts a program as root, for a ``Connection`` to a member. Raises Failed."""
+    ssh = login_command(destination, name, address, ["sh", "-c", AS_ROOT, "sh", *program], tty=False)
+    return [sys.executable, "-ISc", WITHOUT_SIGINT, *ssh]
+
+
+def login_command(destination: str, name: str, address: str, program: list[str], *, tty: bool) -> list[str]:
+    """Return the command that runs a program on the member with this name and address. Raises Failed."""
     if not shutil.which("ssh"):
         raise Failed("ssh is not installed; nothing was changed", "install OpenSSH's client")
     ssh = [
         *_as_sudo_user(),
-        *IGNORING_SIGINT,
         "ssh",
-        "-T",
+        "-t" if tty else "-T",
         "-oRemoteCommand=none",
         "-oClearAllForwardings=yes",
     ]
@@ -57,7 +69,7 @@ def remote_command(destination: str, name: str, address: str) -> list[str]:
             socket.getaddrinfo(name, None)
         except (OSError, UnicodeError):
             ssh.append(f"-oHostName={address}")
-    return [*ssh, "--", destination, shlex.join(["sh", "-c", AS_ROOT, "sh", "meshctl", "compose", "worker"])]
+    return [*ssh, "--", destination, shlex.join(program)]
 
 
 def sudo_user() -> str:

@@ -2,14 +2,16 @@
 
 import fcntl
 import os
+import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from meshctl.compose.deploy import steps
 from meshctl.compose.remote import hosts, session, ssh
-from meshctl.compose.remote.connection import Connection, Terminal
+from meshctl.compose.remote.connection import Connection, Terminal, check_on_each
 from meshctl.errors import Failed, Unreachable
 
 pytestmark = pytest.mark.slow
@@ -35,8 +37,8 @@ except KeyboardInterrupt:
 def connect(tmp_path):
     started = []
 
-    def start(script=LOGIN, terminal=None, silence_s=60):
-        worker = [sys.executable, "-c", WORKER, str(tmp_path), str(silence_s)]
+    def start(script=LOGIN, terminal=None, silence_s=60, prelude=""):
+        worker = [sys.executable, "-c", prelude + WORKER, str(tmp_path), str(silence_s)]
         command = ["sh", "-c", f'{script}; exec "$@"', "sh", *worker]
         started.append(connection := Connection("host2", command, terminal or Terminal(), "try ssh"))
         connection.wait_for_login()
@@ -120,3 +122,68 @@ def test_a_containers_state_is_printed_only_when_it_changes(capsys):
         for host in ("host1", "host2"):
             terminal.show(host, f"Container shop-db-1  {state}")
     assert capsys.readouterr().err.count("Stopped") == 4
+
+
+# The sender's own thread takes the signal, so the main thread sleeps on, as if it had come a moment early.
+MISSED_SIGNAL = """
+import signal, threading
+signal.pthread_kill = lambda _, number, send=signal.pthread_kill: send(threading.get_ident(), number)
+"""
+DISCARDED_SIGNAL = "import signal; signal.pthread_kill = lambda *_: None"
+
+
+@pytest.mark.parametrize("prelude", [MISSED_SIGNAL, DISCARDED_SIGNAL], ids=["missed", "discarded"])
+def test_an_idle_worker_releases_its_lock_even_if_its_signal_is_lost(connect, prelude):
+    first = connect(prelude=prelude)
+    first.call(steps.take_lock, 0)
+    first.stop()
+    connect().call(steps.take_lock, 30)
+
+
+@pytest.mark.parametrize("wait", ["queue.SimpleQueue().get()", "select.select([], [], [])", "os.read(0, 1)"])
+def test_a_signal_that_another_thread_takes_ends_any_wait(wait):
+    program = f"""
+import os, queue, select, signal, threading
+from meshctl.compose.local import interrupts
+interrupts.treat_signals_as_ctrl_c()
+try:
+    threading.Timer(0.5, signal.raise_signal, [signal.SIGTERM]).start()
+    {wait}
+except KeyboardInterrupt:
+    os._exit(7)
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE) as process:
+        try:
+            assert process.wait(30) == 7
+        finally:
+            process.kill()
+
+
+def test_a_warning_of_compose_is_printed_once(capsys):
+    terminal = Terminal()
+    terminal.show("host1", 'warning: Compose says: The "TAG" variable is not set.')
+    for second, message in enumerate([r"The \"TAG\" variable is not set.", "obsolete", "obsolete"]):
+        terminal.show("host2", f'time="2026-01-01T00:00:0{second}Z" level=warning msg="{message}"')
+    assert capsys.readouterr().err.splitlines() == [
+        'host1 | warning: Compose says: The "TAG" variable is not set.',
+        "host2 | warning: Compose says: obsolete",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("reasons", "expected"),
+    [
+        (["the data is on host1"] * 3, "the data is on host1"),
+        (["this host lacks a volume"] * 3, "host1: this host lacks a volume"),
+        (["", "Compose is old", "Compose is old"], "host2: Compose is old"),
+        (["one", "two", "three"], "host1: one"),
+    ],
+)
+def test_a_refusal_names_the_first_host_unless_all_give_it(reasons, expected):
+    def check(host):
+        if host.reason:
+            raise Failed(f"{host.name}: {host.reason}")
+
+    connections = [SimpleNamespace(name=f"host{n}", reason=each) for n, each in enumerate(reasons, 1)]
+    with pytest.raises(Failed, match=f"^{expected}$"):
+        check_on_each(reversed(connections), check)
