@@ -1,0 +1,154 @@
+"""``meshctl compose exec``."""
+
+import os
+import shlex
+import signal
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from meshctl.compose.files.selection import Selection, project_options
+from meshctl.compose.local import interrupts
+from meshctl.compose.model import placement, survey
+from meshctl.compose.model.placement import Placement, format_names, require_known_names
+from meshctl.compose.model.survey import Survey
+from meshctl.compose.remote import hosts, ssh
+from meshctl.compose.remote.connection import ATTACHED, Connection
+from meshctl.compose.remote.session import Session, operation
+from meshctl.errors import Failed, WrongUsage
+from meshctl.group import repeatable_option
+from meshctl.lab import compose as lab
+from meshctl.listing import Record
+from meshctl.params import WORD
+
+# This sudo asks for a password on the terminal, never on standard input.
+AS_ROOT = ("sh", "-c", '[ "$(id -u)" = 0 ] && exec "$@"; exec sudo "$@"', "sh")
+
+
+class Replica(NamedTuple):
+    """The user's choice of a container."""
+
+    service: str
+    host: str | None
+    number: int | None
+
+
+@click.command("exec", context_settings={"allow_interspersed_args": False})
+@project_options
+@click.argument("service", type=WORD)
+@click.argument("command", metavar="COMMAND [ARG]...", nargs=-1, required=True)
+@click.option("--host", type=WORD, metavar="HOST", help="Use a container on this host.")
+@click.option("--index", type=click.IntRange(1), metavar="N", help="Use the container whose name ends in -N.")
+@click.option("-T", "--no-tty", is_flag=True, help="Do not allocate a terminal.")
+@click.option("-u", "--user", metavar="USER", help="Run the command as this user.")
+@click.option("-w", "--workdir", metavar="PATH", help="Run the command in this folder.")
+@repeatable_option("-e", "--env", metavar="NAME[=VALUE]", text="Set a variable, by default to your value.")
+@click.pass_context
+def execute(ctx: click.Context, /, service: str, command: tuple[str, ...], **flags: Any) -> None:
+    """Run a command in a service's container, on any host.
+
+    This uses the container on the host that has the service's data. Among replicas, it prefers the one on
+    this host. It reaches other hosts over ssh, like `up --all`, and exits with the command's exit status.
+
+    Options after SERVICE belong to the command. With --project-name, the project's files are not needed.
+    """
+    if ctx.obj.output != "table":
+        raise WrongUsage("exec has no output formats", "put the command's own options after SERVICE")
+    interrupts.treat_signals_as_ctrl_c()
+    exported = {name: os.fsencode(value).decode(errors="replace") for name, value in os.environ.items()}
+    replica = Replica(service, flags["host"], flags["index"])
+    group = hosts.Group(ctx.obj.socket)
+    try:
+        group.connect_origin()
+        found = group.origin.call(find_container, Selection.of(ctx), os.getcwd(), exported, replica)
+    finally:
+        group.disconnect()
+    host, address, destination, container_id = found
+    tty = os.isatty(0) and os.isatty(1) and not flags["no_tty"]
+    # Unlike its name, the container's id cannot match on a wrong machine.
+    docker = ["docker", "exec", "-it" if tty else "-i", *_docker_options(flags), container_id, *command]
+    if host == group.origin.name:
+        argv = [*AS_ROOT, *docker]
+    elif lab_host := lab.find_host(destination, Path("/opt")):  # no folder needs to be the host's own
+        argv = lab_host.argv(*docker)
+    elif tty:
+        argv = ssh.login_command(destination, host, address, [*AS_ROOT, *docker], tty=True)
+    else:
+        argv = ssh.remote_command(destination, host, address, ["sh", "-c", ATTACHED, "sh", *docker])
+        hint = f"check that this works: ssh -t {shlex.quote(destination)} sudo docker ps"
+        ctx.exit(Connection(host, argv, group.origin.terminal, hint).attach())
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it
+    os.execvp(argv[0], argv)  # noqa: S606
+
+
+def _docker_options(flags: Record) -> list[str]:
+    options = [f"--{name}={flags[name]}" for name in ("user", "workdir") if flags[name]]
+    for variable in flags["env"]:
+        if "=" in variable:
+            options.append(f"--env={variable}")
+        elif variable in os.environ:
+            options.append(f"--env={variable}={os.environ[variable]}")
+    return options
+
+
+@operation
+def find_container(
+    session: Session, selection: Selection, folder: str, exported: dict[str, str], replica: Replica
+) -> tuple[str, str, str, str]:
+    """Return the name, address and ssh destination of a container's host, and the container's id."""
+    if project := selection.name:
+        path = Path(folder, selection.files[0]).parent if selection.files else Path(folder)
+        path /= placement.FILE
+        placed = placement.read(path, session.me) if path.exists() else Placement("")
+    else:
+        source = hosts.read_project(session, selection, folder, exported)
+        require_known_names("the command", "service", [replica.service], source.project.services)
+        project = source.project.name
+        placed = source.placement
+    now = survey.query_hosts(session.client, project)
+    host, container = choose_container(now, placed, session.me, replica)
+    members = [each for each in session.client.get("members") if each["name"] == host and not each["gone"]]
+    member = max(members, key=lambda each: each["state"] == "alive")  # a replaced machine may still be listed
+    return host, member["address"], placed.ssh.get(host, host), container["id"]
+
+
+def choose_container(now: Survey, placed: Placement, me: str, replica: Replica) -> tuple[str, Record]:
+    """Return a running container, after its host. Raises Failed."""
+    service = replica.service
+    require_known_names("--host", "host", filter(None, [replica.host]), now.hosts)
+    candidates = {replica.host} if replica.host else _hosts_of_service(now, placed, service)
+    suffix = f"-{replica.number}" if replica.number else ""
+    states = []
+    for host in sorted(candidates, key=lambda host: (host != me, host)):
+        for each in now.containers(host, service):
+            if each["state"] == "running" and each["name"].endswith(suffix):
+                return host, each
+            states.append(f"{each['name']} on {host}: {survey.describe_container_state(each)}")
+    for host in sorted(candidates & now.silent().keys()):
+        raise Failed(f"{now.silent()[host]}; nothing was run", f"see meshctl status on {host}")
+    if not states and (known := {each["service"] for host in now.hosts for each in now.containers(host)}):
+        require_known_names("the command", "service", {service} - {*now.data, *placed.services}, known)
+    number = f" number {replica.number}" if replica.number else ""
+    raise Failed(
+        f"{service} has no running container{number} on {format_names(candidates)}; nothing was run",
+        "\n".join([*states, "see meshctl compose ps; --host chooses another host"]),
+    )
+
+
+def _hosts_of_service(now: Survey, placed: Placement, service: str) -> set[str]:
+    """Return the hosts to choose from. Others may have a second copy, or another project of this name."""
+    if service in now.data:
+        return {now.data[service]["host"]}
+    attached = {
+        host: {each["service"] for each in now.containers(host) if each["meshd"]}.union(
+            answer["last_services"]
+        )
+        for host, answer in now.hosts.items()
+    }
+    return (
+        {host for host in attached if service in attached[host]}
+        or now.hosts.keys() & placed.hosts(service)
+        or {host for host in attached if attached[host]}
+        or {*now.hosts}
+    )
