@@ -120,7 +120,14 @@ def run_for_output(host: str | None, *args: str) -> str:
 def run(command: list[str]) -> subprocess.CompletedProcess[str]:
     """Run a docker command, and capture its output. Raises Failed if docker is not installed."""
     try:
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        return subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            check=False,
+        )
     except FileNotFoundError:
         raise Failed(
             "docker is not installed here", f"on a host that has Docker, run: {shlex.join(command)}"

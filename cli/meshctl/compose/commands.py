@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from meshctl import dockercli
-from meshctl.compose import logs, ps
+from meshctl.compose import execute, logs, ps
 from meshctl.compose.checks import checks, renames
 from meshctl.compose.deploy import fetching, images, revisions, steps
 from meshctl.compose.deploy.deployment import Deployment, take_down
@@ -225,6 +225,7 @@ def fetch(ctx: click.Context, /, host: str, overwrite: tuple[str, ...], **_: Any
 
 compose.add_command(ps.ps)
 compose.add_command(logs.logs)
+compose.add_command(execute.execute)
 
 
 @compose.command()

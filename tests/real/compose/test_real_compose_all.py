@@ -4,7 +4,7 @@ import json
 import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -381,27 +381,49 @@ def rolled_back(lab, folder, release):
             folder.host.start()
 
 
-@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
+@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987", "0.2.2161"])
 def test_a_member_with_an_earlier_release_is_refused_only_as_a_host_of_the_project(
     lab, first, folders, release
 ):
     with rolled_back(lab, folders[2], release):
         write_project(first, SHOP, api=BOTH)
-        assert "meshctl on host3 is too old" in first.refuses(UP)
+        assert re.search("meshctl on host3 is (too old|incompatible)", first.refuses(UP))
         write_project(first, SHOP, api=["host1", "host2"])
         first(f"{UP} && VERSION=2 {UP} && meshctl compose ps")
         assert folders[2]("busybox wget -qO- 192.0.2.3:8080") == "2"
 
 
-def test_a_release_with_the_same_protocol_can_be_a_worker_and_the_origin(lab, first, folders):
-    third = folders[2]
-    write_project(first, SHOP, api=BOTH)
-    with rolled_back(lab, third, "0.2.2161"):
+def test_a_project_of_the_last_release_is_adopted_and_can_return_to_it(lab, first, folders):
+    second = folders[1]
+    services = (
+        "services: {web: {<<: *server, environment: {SAYS: '${VERSION}'}, volumes: ['./conf:/conf:ro']}}"
+    )
+    write_project(first, services, web=BOTH)
+    write([first], "conf/a", "1")
+
+    @contextmanager
+    def released(chosen):
+        with ExitStack() as stack:
+            old = stack.enter_context(released_package(lab, "0.2.2161"))
+            for each in chosen:
+                stack.enter_context(
+                    replaced_meshctl(each, f"PYTHONPATH={old.parent}/cli {sys.executable} -m meshctl")
+                )
+            yield
+
+    with released(folders):
         first(UP)
-        assert versions(folders[1:]) == ["1", "1"]
-        third(f"VERSION=2 {UP}")
-        assert versions(folders[1:]) == ["2", "2"]
-        assert "host1: " in third.refuses(f"VERSION=broken {UP}")
+    running = [each.containers() for each in folders]
+    with released([second]):
+        assert re.search("host2 is incompatible.* protocol 1, not 2", first.refuses(UP))
+    assert "is at revision 1" in first(UP)
+    assert [each.containers() for each in folders] == running
+
+    with released(folders):
+        second(f"echo VERSION=2 >.env; {UP}")
+    running = [each.containers() for each in folders]
+    assert "is at revision 2" in first(UP)
+    assert [each.containers() for each in folders] == running
 
 
 def test_a_host_with_another_protocol_is_refused_before_any_change(first, folders):

@@ -4,6 +4,7 @@ host2 has Docker 26, and host3 has the containerd image store. Only host1 and ho
 """
 
 import json
+import re
 import subprocess
 from contextlib import ExitStack
 
@@ -99,9 +100,40 @@ def test_an_image_is_built_once_and_sent_only_when_it_changes(folders, builder):
     assert [each.containers() for each in others] == running
 
     origin(f"docker tag {image} previous; echo 2 >version; {ALL} --build")
-    assert "is outdated" in origin(f"docker tag previous {image}; {ALL}")
+    origin(f"docker tag previous {image}; {ALL}")
     assert versions(others) == ["2", "2"]
     assert marks(origin) == [[], []]
+
+
+@pytest.mark.parametrize("builder", [0, 2])
+def test_a_rollback_brings_back_an_image_that_a_build_has_replaced(folders, builder):
+    origin = folders[builder]
+    write_project([origin], HOSTS, build=".")
+    origin(f"echo 1 >version; {ALL}; echo 2 >version; {ALL} --build")
+    for each in folders:
+        each("docker image prune --force")
+    origin("meshctl compose rollback")
+    assert versions(folders) == ["1"] * 3
+    running = [each.containers() for each in folders]
+    folders[1](ALL)
+    assert [each.containers() for each in folders] == running
+
+
+def test_a_tag_that_moves_on_the_services_host_changes_neither_it_nor_a_new_replica(folders):
+    origin, second, _ = folders
+    image = f"{REGISTRY}/{origin.project}:stable"
+    write_project([origin], "host2", image=image)
+    publish(origin, image, 1)
+    origin(ALL)
+    publish(origin, image, 2)
+    second(f"docker pull -q {image}")
+    running = second.containers()
+    assert "host2 has a newer" in origin(ALL)
+    assert second.containers() == running
+    write_project([origin], HOSTS, image=image)
+    origin(ALL)
+    assert versions(folders) == ["1"] * 3
+    assert second(f"docker run --rm --network none {image} cat /version") == "2"
 
 
 def test_pull_policy_build_builds_only_on_the_origin(folders):
@@ -118,10 +150,13 @@ def test_an_image_that_was_built_by_hand_is_sent(folders, builder):
     write_project([origin], HOSTS, image=image)
     assert "cannot pull the image" in origin.refuses(ALL)
     build(origin, f"{image}:private", 0)
-    for version in "12":
-        build(origin, image, version)
-        origin(ALL)
-        assert versions(folders) == [version] * 3
+    build(origin, image, 1)
+    origin(ALL)
+    build(origin, image, 2)
+    hint = re.search(r"has a newer .* add (--\w+)", origin(ALL))
+    assert versions(folders) == ["1"] * 3
+    origin(f"{ALL} {hint[1]}")
+    assert versions(folders) == ["2"] * 3
     assert "the existing image is used" in origin(f"{ALL} --pull")
     folders[1].refuses(f"docker image inspect {image}:private")
 

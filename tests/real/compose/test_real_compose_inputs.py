@@ -98,7 +98,8 @@ def test_a_changed_input_recreates_only_its_service(folders):
     write_configured_project(one)
     write([one], "placement.toml", 'default = "host2"')
     two("mkdir nginx.conf; echo SECRET=old >.env")
-    assert "own version of .env" in one(ALL)
+    assert "own version of .env" in one.refuses(ALL)
+    assert "is saved as" in one(f"{ALL} --overwrite .env")
     assert recreated(two, one, ALL) == set()
     for edit, services in EDITS.items():
         assert recreated(two, one, f"{edit}; {ALL}") == services
@@ -106,7 +107,7 @@ def test_a_changed_input_recreates_only_its_service(folders):
     assert two.inside("nginx", "cat /etc/nginx/nginx.conf") == "2"
     assert recreated(two, two, UP) == set()
     assert "compose.inputs" not in two.run("meshctl status").stdout
-    assert "redis may have written" in one.refuses(f"echo 2 >redis.conf; {ALL}")
+    assert "host2 has its own version of redis.conf" in one.refuses(f"echo 2 >redis.conf; {ALL}")
     assert "rewritten" in two("cat redis.conf")
 
 

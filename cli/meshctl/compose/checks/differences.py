@@ -1,6 +1,5 @@
 """Lists how a placed project differs from what its files ask for, where that is no reason to refuse."""
 
-import os
 from collections.abc import Iterator
 
 from meshctl.compose.model import data
@@ -62,5 +61,5 @@ def _mount_warnings(plan: Plan) -> Iterator[str]:
             )
             if not exists(store.path) and not is_new_data:
                 yield f"{store.name} is missing on this host, so {users} gets an empty folder"
-            elif store.seems_to_be_a_file and os.path.isdir(str(store.path)) and not is_new_data:
+            elif store.seems_to_be_a_file and not is_new_data:
                 yield f"{store.name} is an empty folder on this host, but {users} seems to expect a file"

@@ -6,7 +6,7 @@ from meshctl import dockercli
 from meshctl.client import Client
 from meshctl.compose.model import data, networks, survey
 from meshctl.compose.model.data import DataMount, refusal
-from meshctl.compose.model.paths import exists, has_files, modified_ms
+from meshctl.compose.model.paths import exists, has_files, is_empty_file, modified_ms
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.survey import LIVE, UNREACHABLE
@@ -50,7 +50,8 @@ def _find_folders(client: Client, plan: Plan) -> None:
             for host in hosts.keys() & found.keys():
                 hosts[host]["folders"] = found[host]["folders"]
     for each in folders:
-        if has_files(each.path):  # this command can read more than the daemon's helper
+        # This command can read more than the daemon's helper.
+        if has_files(each.path) and not is_empty_file(each.path):
             hosts[plan.me]["folders"].setdefault(str(each.path), None)
 
 

@@ -16,7 +16,7 @@ from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.model.revision import Digests
 from meshctl.compose.model.survey import Survey, describe_container_state
 from meshctl.compose.remote import hosts
-from meshctl.compose.remote.connection import Connection, on_each
+from meshctl.compose.remote.connection import Connection, check_on_each, on_each
 from meshctl.compose.remote.hosts import Group
 from meshctl.errors import CommandError, Failed
 from meshctl.report import note, warn
@@ -114,7 +114,7 @@ class Deployment:
             return host.call(steps.check_host, incoming, self._options, role)
 
         self.revisions.check_origin()
-        self._plans = on_each(self._all, check)
+        self._plans = check_on_each(self._all, check)
         self.revisions.check_edits({host: plan.edits for host, plan in self._plans.items()})
 
     def _schedule(self) -> Iterator[Step]:

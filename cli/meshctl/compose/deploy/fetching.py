@@ -131,9 +131,7 @@ def _plan_merge(base: Manifest, offer: Offer, folder: Path) -> tuple[list[Change
     theirs = offer.manifest.moved_to(str(folder))
     files = {offer.manifest.moved_path(path, str(folder)): entry for path, entry in offer.files.items()}
     needed = {offer.manifest.moved_path(path, str(folder)) for path in offer.needed}
-    absent = [
-        each for each in needed & base.digests.keys() if not os.path.isfile(each) and not has_files(each)
-    ]
+    absent = [each for each in needed & base.digests.keys() if not has_files(each)]
     common = {}  # if neither revision includes the other, each difference may be this host's change
     if theirs.deployment in base.ids():
         common = theirs.digests

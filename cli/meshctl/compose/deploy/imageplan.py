@@ -284,8 +284,7 @@ class Distribution:
                 f"{need.image} may be outdated on {format_names(others)}: "
                 f"{self.origin} builds for another architecture, so build or pull it there"
             )
-        own = self.copies.get(self.origin)
-        option = "--build" if need.policy.may_build or (own and own.is_local) else "--pull"
+        option = "--build" if need.policy.may_build else "--pull"
         by_architecture = {self.architectures[host]: final[host] for host in final}
         if len({each.digest for each in final.values()}) > len(by_architecture):
             yield f"{format_names(final)} have different images named {need.image}; add {option}"
@@ -296,6 +295,8 @@ class Distribution:
             if host in (self.origin, *final) and (chosen := by_architecture.get(self.architectures[host]))
             if self.keeps_own_tag(host, chosen) and copy.created > chosen.created
         ]
+        if self.origin in unused and self.copies[self.origin].is_local:
+            option = "--build"
         if unused and not self.request.is_rollback:
             yield (
                 f"{format_names(unused)} has a newer {need.image}, which is not used; "

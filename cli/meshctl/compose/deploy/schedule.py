@@ -5,7 +5,7 @@ from enum import Enum
 from graphlib import TopologicalSorter
 from typing import NamedTuple
 
-from meshctl.compose.model.project import Project
+from meshctl.compose.model.project import HEALTHY, Project
 
 ByHost = Mapping[str, Collection[str]]  # the names of services
 
@@ -31,9 +31,16 @@ class Step(NamedTuple):
 def make_schedule(project: Project, starting: ByHost, serving: ByHost) -> Iterator[Step]:
     """Yield the steps that start each host's ``starting`` services, given those that it is ``serving``.
 
-    A service that serves nowhere is not awaited, because it may become ready only with a later one.
+    A service that serves nowhere may become ready only with a later one. So it is awaited only if another
+    needs it to be healthy.
     """
     served = {name for names in serving.values() for name in names}
+    awaited = {
+        other
+        for name in project.enabled
+        for other, how in project.dependencies(name).items()
+        if how["condition"] == HEALTHY and how.get("required", True)
+    }
     for batch in _batches(project, {name for names in starting.values() for name in names}, served):
         placed = _select(starting, batch)
         yield Step(Action.MAKE_ROOM, dict.fromkeys(starting, batch))
@@ -43,7 +50,7 @@ def make_schedule(project: Project, starting: ByHost, serving: ByHost) -> Iterat
             # New and broken replicas come first, so that a bad version does not replace one that works.
             idle = {host: names.difference(serving.get(host, ())) for host, names in placed.items()}
             yield Step(Action.START, _select(idle, batch))
-            yield Step(Action.WAIT, _select(idle, served))
+            yield Step(Action.WAIT, _select(idle, served | awaited))
             for host, names in placed.items():
                 if live := names - idle[host]:
                     yield Step(Action.UPDATE, {host: live})

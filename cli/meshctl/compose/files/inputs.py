@@ -12,7 +12,7 @@ from meshctl.compose.files import inputfiles, inputmounts, manifest, override, r
 from meshctl.compose.files.inputfiles import Entry
 from meshctl.compose.files.inputmounts import InputMount, is_within
 from meshctl.compose.model import data
-from meshctl.compose.model.paths import has_files
+from meshctl.compose.model.paths import has_files, is_empty_file
 from meshctl.compose.model.placement import FILE, Placement
 from meshctl.compose.model.project import Compose, Project
 from meshctl.errors import os_error_text
@@ -158,7 +158,7 @@ def _add_writable_mounts(inputs: Inputs, project: Project, placement: Placement)
         kind = inputs.classes[store.name]
         if store.kind != "folder" or not store.written_at or kind == inputmounts.COPIED:
             continue
-        if has_files(path):
+        if has_files(path) and not is_empty_file(path):
             if kind == inputmounts.DATA and path not in declared:
                 inputs.uncopied.append(Uncopied(store.name, "it is writable", store.users, []))
         elif project.folder in path.parents and path.exists() and not path.is_symlink():

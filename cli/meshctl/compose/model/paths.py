@@ -7,14 +7,17 @@ PLACEHOLDER_FILES = (".gitkeep", ".gitignore", ".keep", "lost+found")  # a folde
 
 
 def has_files(path: object) -> bool:
-    """Return whether a path on this host is a file with content, or a folder that has files or may have."""
+    """Return whether a path on this host is a file, or a folder that has files or may have."""
     try:
         with os.scandir(str(path)) as entries:
             return any(each.name not in PLACEHOLDER_FILES for each in entries)
-    except NotADirectoryError:
-        return not os.path.isfile(str(path)) or os.path.getsize(str(path)) > 0
     except OSError as error:
         return not isinstance(error, FileNotFoundError)
+
+
+def is_empty_file(path: object) -> bool:
+    """Return whether a path is a file without content, as `touch` makes one for a service to fill."""
+    return os.path.isfile(str(path)) and not os.path.getsize(str(path))
 
 
 def exists(path: object) -> bool:

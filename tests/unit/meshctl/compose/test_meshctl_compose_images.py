@@ -100,8 +100,10 @@ def test_a_service_keeps_its_image_when_a_tag_moves(config, host):
     given = {"running": {"b": OLD}, host: NEW}
     assert steps(config, **given) == "c receive from b"
     assert chosen(config, **given) == "old old"
-    assert f"{host} has a newer shop-api, which is not used; to update api, add --build" in warnings(
-        config, **given
+    option = "--build" if config is BUILT or host == "a" else "--pull"
+    assert (
+        warnings(config, **given)
+        == f"{host} has a newer shop-api, which is not used; to update api, add {option}"
     )
     assert distribution(config, **given).keeps_own_tag(host, OLD)
 
