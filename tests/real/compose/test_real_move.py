@@ -51,8 +51,8 @@ def roll_back_a_failed_migration(shop: Shop) -> None:
         failed = shop.shell("host1", f"{choose.replace('=2', '=broken')} && {update}")
         assert failed.returncode != 0
         assert "migrate did not complete" in failed.stdout
-        done = shop.shell("host1", f"{choose} && {update}")
-        assert done.returncode == 0, done.stdout
+        manual.follow(GUIDE["Roll back"], shop.shell)
+        assert "VERSION=2" in shop.hosts[1].sh(f"cat {FOLDER}/.env")
         assert shop.containers() == running
 
 
@@ -62,7 +62,7 @@ def update_without_ssh(shop: Shop) -> None:
         host.sh(f"cd {FOLDER}; sed -i '/^.services/a {job}' placement.toml; sed -i s/=2/=1/ .env")
     shop.follow("Without ssh")
     assert all("shop-api:1" in host.sh("docker ps") for host in shop.hosts[:2])
-    shop.hosts[0].sh(f"sed -i /^migrate/d {FOLDER}/placement.toml")
+    shop.hosts[0].sh(f"cd {FOLDER}; meshctl compose up --all; sed -i /^migrate/d placement.toml")
 
 
 def roll_back_a_failed_migration_by_hand(shop: Shop) -> None:
@@ -101,10 +101,10 @@ def move_the_database_by_hand(shop: Shop) -> None:
 def back_up(shop: Shop) -> None:
     orders = shop.orders()
     shop.follow("Back up")
-    (restore,) = re.findall(r"`(docker compose exec .*)`", GUIDE["Back up"])
+    (restore,) = re.findall(r"`(meshctl compose exec .*)`", GUIDE["Back up"])
     shop.shell(
-        "host3",
-        f"docker compose exec db psql -U postgres -c 'create database restored'; {restore} -d restored",
+        "host1",
+        f"meshctl compose exec db psql -U postgres -c 'create database restored'; {restore} -d restored",
     )
     assert not shop.missing(orders, "host3", "docker compose exec db psql -d restored")
 
@@ -132,7 +132,7 @@ def restore_after_the_death_of_the_databases_host(shop: Shop) -> None:
     restore, after_return = GUIDE["If the database's host dies"].split("### When the host returns")
     first, second, third = shop.hosts
     manual.follow(GUIDE["Back up"], shop.shell)
-    second.write("/root/shop.sql", third.sh("cat /root/shop.sql"))
+    second.write("/root/shop.sql", first.sh("cat /root/shop.sql"))
     third.pull_the_plug()
     third.clear_network()
     manual.follow(restore, shop.shell)
