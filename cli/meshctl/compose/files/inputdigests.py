@@ -9,7 +9,7 @@ import io
 import os
 import subprocess
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 
 import msgspec
@@ -18,7 +18,7 @@ from meshctl.compose.files import inputmounts, references
 from meshctl.compose.files.inputmounts import InputMount
 from meshctl.compose.model import data
 from meshctl.compose.model.plan import Plan
-from meshctl.compose.model.project import Compose, inspect
+from meshctl.compose.model.project import Compose, Project, inspect
 from meshctl.listing import Record
 from meshctl.report import warn
 
@@ -27,15 +27,19 @@ LABEL = "meshctl.compose.inputs"  # the daemon reports an unknown label that sta
 
 def by_service(command: Compose, plan: Plan) -> dict[str, str]:
     """Return the label's value for each service of this host that should have one. Raises Failed."""
+    return for_texts(plan, {each: inline_texts(command, plan.project, each) for each in plan.local()})
+
+
+def for_texts(plan: Plan, inline: Mapping[str, dict[str, str]]) -> dict[str, str]:
+    """Return the labels' values for this host's files, and the given ``inline_texts`` of each service."""
     found = {}
-    all_mounts = [each for each in inputmounts.find(plan.project, plan.placement) if not each.obstacle]
+    all_mounts = _copied_mounts(plan)
     for service in plan.local():
         mounts = [each for each in all_mounts if service in each.store.users]
-        texts = _inline_texts(command, plan, service)
+        texts = inline[service]
         if not mounts and not texts:
             continue
-        inspected = (inspect("container", each["id"]) for each in plan.before.containers(plan.me, service))
-        containers = [each for each in inspected if each]
+        containers = inspect_containers(plan, service)
         if containers:
             warn(*_rewritten_file_warnings(containers[0], service, mounts))
         # Adding the label would recreate a container that an earlier version of meshd has started.
@@ -46,11 +50,35 @@ def by_service(command: Compose, plan: Plan) -> dict[str, str]:
     return found
 
 
-def _inline_texts(command: Compose, plan: Plan, service: str) -> dict[str, str]:
+def replaced_folders(plan: Plan) -> set[str]:
+    """Return this host's running services that still mount a folder which a new one has replaced."""
+    return {
+        service
+        for mount in _copied_mounts(plan)
+        if mount.path.is_dir()
+        for service in mount.store.users.intersection(plan.local())
+        if any(
+            each["State"]["Running"] and _is_replaced(each, mount)
+            for each in inspect_containers(plan, service)
+        )
+    }
+
+
+def inspect_containers(plan: Plan, service: str) -> list[Record]:
+    """Return Docker's descriptions of a service's containers on this host."""
+    inspected = (inspect("container", each["id"]) for each in plan.before.containers(plan.me, service))
+    return [each for each in inspected if each]
+
+
+def _copied_mounts(plan: Plan) -> list[InputMount]:
+    return [each for each in inputmounts.find(plan.project, plan.placement) if not each.obstacle]
+
+
+def inline_texts(command: Compose, project: Project, service: str) -> dict[str, str]:
     """Return the configs and secrets that have no file, by their path in the container."""
     texts = {}
     variables = {}
-    for target, definition in data.configs_and_secrets(plan.project, service):
+    for target, definition in data.configs_and_secrets(project, service):
         if "environment" in definition:
             variables[target] = f"${{{definition['environment']}}}"
         elif "content" in definition:
