@@ -1,8 +1,8 @@
 """``meshctl compose``: runs an unchanged Compose project across hosts.
 
-commands.py, ps.py and logs.py have the commands. Each of these layers imports only from the later ones:
+The modules at this level have the commands. Each of these layers imports only from the later ones:
 
-* deploy/ directs all hosts through `up --all` and `down --all`.
+* deploy/ directs all hosts through `up --all`, `rollback`, `fetch` and `down --all`.
 * remote/ starts a worker on each host over ssh, and calls its operations.
 * checks/ makes a host's plan, and refuses one that would lose data.
 * local/ carries out a plan on this host.

@@ -164,7 +164,7 @@ def _up_on_this_host(
         made = checks.make_plan(client, me, project, placed, options)
         renames.check(command, project, options, selection.name)
         lines = inputmounts.describe(classes)
-        lines += dryrun.describe_plan(made, plan.plan_load_balancing(client, made))
+        lines += dryrun.describe_plan(command, made, plan.plan_load_balancing(client, made), options)
         invocation.emit({"project": project.name, "host": me, "steps": lines}, lambda: lines)
         return
     with lock.hold(project.name, options.timeout) as has_waited:

@@ -85,11 +85,9 @@ def check(folders, typed_in, line, expected):
     """Check that the dry run of a line forecasts the ``expected`` changes, and that the line makes them."""
     before = containers(folders)
     said = typed_in(f"{line} --dry-run")
-    steps = re.sub(r"run (\S+)\n  recreate", rf"{typed_in.host.name}: recreate \1", said)
-    forecast = {
-        f"{host} {name}": "restart" if "only restarts" in reason else "recreate"
-        for host, name, reason in re.findall(r"(?m)^(\S+): recreate (\S+): (.*)", steps)
-    }
+    steps = re.sub(r"run (\S+)\n  (re\w+)", rf"{typed_in.host.name}: \2 \1", said)
+    lines = re.findall(r"(?m)^(\S+): (recreate|restart) (\S+): ", steps)
+    forecast = {f"{host} {name}": verb for host, verb, name in lines}
     assert forecast == expected, said
     assert not re.search("recreate.* may |hunter", said), said
     assert containers(folders) == before
@@ -117,6 +115,7 @@ def test_the_forecast_for_all_hosts_comes_true_with_different_versions_of_compos
     said = check(folders, one, ALL, dict.fromkeys(workers, "recreate"))
     assert "worker: its configs, secrets or mounted files have changed" in said
     check(folders, one, f"TOKEN=t {ALL}", API)
+    check(folders, one, f"echo 2 >conf/a; TOKEN=t {ALL}", API)
     place([one], 'balance = {api = "80 81"}', api=BOTH, sidecar=BOTH, worker=BOTH)
     assert "its load balancing has changed" in check(folders, one, f"TOKEN=t {ALL}", API)
 
@@ -129,10 +128,13 @@ def test_the_forecast_covers_a_takeover_a_move_and_files_on_the_origin(folders):
     check(folders, one, ALL, {f"host1 {name}": "recreate" for name in ("db", "api", "sidecar")})
     one("echo 2 >conf/a")
     check(folders, one, ALL, {"host1 api": "recreate", "host1 sidecar": "recreate"})
+    one(f"echo 'ENV A=1' >>Dockerfile; {ALL} --build")
+    check(folders, one, "meshctl compose rollback", {"host2 worker": "recreate"})
     check(folders, one, f"{ALL} --recreate db", {"host1 db": "recreate", "host2 worker": "restart"})
     one("cp -r conf same; rm -r conf; mv same conf")
     assert "recreate api: a mounted folder was replaced" in one(f"{ALL} --dry-run")
-    one("docker compose up -d --force-recreate")
+    one(ALL)
+    assert one.inside("api", "cat /conf/a") == "2"
     write([one], "compose.override.yaml", "networks: {default: {name: renamed}}")
     assert "recreate db: Compose may attach another" in one(f"{ALL} --dry-run")
     write([one], "compose.override.yaml", "services: {db: {memswap_limit: -1}}")

@@ -5,12 +5,13 @@ from collections.abc import Iterator
 from functools import partial
 from graphlib import TopologicalSorter
 
-from meshctl.compose.deploy import ownership, readiness, steps
+from meshctl.compose.deploy import forecast, ownership, readiness, steps
 from meshctl.compose.deploy.images import Images
 from meshctl.compose.deploy.revisions import Restored, Revisions
 from meshctl.compose.deploy.schedule import Action, Step, make_schedule
 from meshctl.compose.deploy.steps import Role
 from meshctl.compose.files import inputmounts
+from meshctl.compose.local.recreation import Reason
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.model.revision import Digests
@@ -25,7 +26,7 @@ from meshctl.table import table
 COPIES_SHOWN = 10
 PLANNED = {
     Action.START: "start {}",
-    Action.UPDATE: "update {}, if changed",
+    Action.UPDATE: "keep {}",
     Action.RUN: "run the job {}, and wait until it completes",
 }
 
@@ -64,15 +65,18 @@ class Deployment:
         yield from ((each.host, str(each)) for each in planned.steps)
         for host, plan in self._plans.items():
             yield from ((host, line) for line in plan.copies + plan.preparations)
-        known = {
-            host: dict.fromkeys(plan.reconfigured, "its files change") for host, plan in self._plans.items()
-        }
-        for host, name, reason in planned.forecast():
-            known[host].setdefault(name, reason)
+        files = Reason("its mounted files change")
+        known = {host: dict.fromkeys(plan.reconfigured, files) for host, plan in self._plans.items()}
+        for host, name, why in planned.forecast():
+            known[host].setdefault(name, why)
+        reasons = forecast.forecast(self._group, self.starting, self._options, known)
         for step in (each for each in self._schedule() if each.action in PLANNED):
             for host, names in step.services.items():
                 for name in sorted(names):
-                    yield host, PLANNED[step.action].format(name)
+                    if reason := reasons.get((host, name)):
+                        yield host, f"{reason.verb} {name}: {reason.text}"
+                    if not (self._options.skip_jobs if step.action is Action.RUN else reason):
+                        yield host, PLANNED[step.action].format(name)
                     if label := self._plans[host].labels.get(name):
                         yield host, f"  balance as {label}"
         yield from ((host, line) for host, plan in self._plans.items() for line in plan.removals)

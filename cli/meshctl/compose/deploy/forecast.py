@@ -5,7 +5,8 @@ import io
 from collections.abc import Mapping
 
 from meshctl.compose.files import inputdigests
-from meshctl.compose.local import dryrun
+from meshctl.compose.local import recreation
+from meshctl.compose.local.recreation import Reason, Reasons
 from meshctl.compose.model.plan import UpOptions, plan_load_balancing
 from meshctl.compose.remote import hosts
 from meshctl.compose.remote.connection import Connection, on_each
@@ -17,15 +18,15 @@ def forecast(
     group: Group,
     starting: Mapping[str, list[str]],
     options: UpOptions,
-    known: Mapping[str, Mapping[str, str]],
-) -> dict[tuple[str, str], str]:
+    known: Mapping[str, Mapping[str, Reason]],
+) -> Reasons:
     """Say why existing containers would be recreated or restarted, by host and service. Raises Failed.
 
     The hosts must have been checked. ``known`` must cover the changes of images and of copied mounts.
     """
     texts = group.origin.call(read_inline_texts)
 
-    def ask(host: Connection) -> tuple[dict[str, str], set[str]]:
+    def ask(host: Connection) -> tuple[dict[str, Reason], set[str]]:
         own = {name: texts[name] for name in texts if host.name in group.placement.hosts(name)}
         return host.call(forecast_host, options, own, dict(known.get(host.name, {})))
 
@@ -33,7 +34,7 @@ def forecast(
     reasons = {host: found for host, (found, _) in answers.items()}
     moved = {name for _, arriving in answers.values() for name in arriving}
     before = group.origin.call(hosts.survey_hosts, group.project.name)
-    return dryrun.propagate(group.project, before, starting, reasons, moved)
+    return recreation.propagate(group.project, before, starting, reasons, moved)
 
 
 @operation
@@ -45,13 +46,13 @@ def read_inline_texts(session: Session) -> dict[str, dict[str, str]]:
 
 @operation
 def forecast_host(
-    session: Session, options: UpOptions, texts: dict[str, dict[str, str]], known: dict[str, str]
-) -> tuple[dict[str, str], set[str]]:
+    session: Session, options: UpOptions, texts: dict[str, dict[str, str]], known: dict[str, Reason]
+) -> tuple[dict[str, Reason], set[str]]:
     """Return the reasons for recreating this host's services, and the unbalanced services that move here."""
     plan = session.plan
     elsewhere = {name for host in plan.before.hosts for name in plan.before.running(host)}
     arriving = elsewhere.intersection(plan.starting()) - plan.before.running(plan.me)
     with contextlib.redirect_stderr(io.StringIO()):  # the check has shown the warnings
         balanced = plan_load_balancing(session.client, plan)
-    reasons = dryrun.find_changes(plan, balanced, options, texts, known)
+    reasons = recreation.find_changes(plan, balanced, options, texts, known)
     return reasons, {name for name in arriving if not plan.wants_balancing(name)}

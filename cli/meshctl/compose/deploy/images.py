@@ -7,6 +7,7 @@ from pathlib import Path
 from meshctl.compose.deploy import imagestore
 from meshctl.compose.deploy.imageplan import UNCHANGED, Distribution, Need, Policy, Request, list_needs
 from meshctl.compose.files import history, override
+from meshctl.compose.local.recreation import Reason
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, inspect
@@ -31,7 +32,7 @@ class Images:
         self.digests: Digests = {}  # known after ``provide``
         self.has_changed = False  # whether a name leads to another image than before on any host
 
-    def forecast(self) -> Iterator[tuple[str, str, str]]:
+    def forecast(self) -> Iterator[tuple[str, str, Reason]]:
         """Yield each host and service whose image changes, with the reason to show."""
         for found in self._planned:
             need = found.need
@@ -41,11 +42,10 @@ class Images:
                 warn(*found.warnings(final))
             for host in need.hosts:
                 if is_open and not found.pinned(host):
-                    yield from (
-                        (host, name, f"only if {need.image} turns out to be new") for name in need.users
-                    )
+                    reason = Reason("its image may change", is_uncertain=True)
+                    yield from ((host, name, reason) for name in need.users)
                 elif host in final and any(each.digest != final[host].digest for each in found.running[host]):
-                    yield from ((host, name, "its image changes") for name in need.users)
+                    yield from ((host, name, Reason("its image changes")) for name in need.users)
 
     def provide(self) -> None:
         """Carry out the steps. The transfers depend on the results of the builds and pulls. Raises Failed."""

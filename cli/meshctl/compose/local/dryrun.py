@@ -1,26 +1,14 @@
 """Describes a host's plan for `up --dry-run`."""
 
-import copy
-import json
-import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from graphlib import TopologicalSorter
-from pathlib import Path
 
-from meshctl.compose.files import inputdigests, override
-from meshctl.compose.local import waiting
-from meshctl.compose.model import balance, plan
+from meshctl.compose.files import inputdigests
+from meshctl.compose.local import recreation, waiting
+from meshctl.compose.model import plan
 from meshctl.compose.model.balance import BalancingChanges
 from meshctl.compose.model.placement import format_names
-from meshctl.compose.model.project import Compose, Project, inspect
-from meshctl.compose.model.survey import Survey
-from meshctl.errors import Failed
-from meshctl.listing import Record
-
-HASH = "com.docker.compose.config-hash"
-NAMESPACES = ("network_mode", "ipc", "pid")  # the settings that may have the value service:NAME
-ONLY_RESTARTED = ", which only restarts it"
-Reasons = dict[tuple[str, str], str]  # why containers would be recreated, by host and service
+from meshctl.compose.model.project import Compose
 
 
 def describe_plan(
@@ -30,15 +18,17 @@ def describe_plan(
     project = made.project
     hosts = made.placement.hosts
     texts = {name: inputdigests.inline_texts(command, project, name) for name in made.local()}
-    found = find_changes(made, balanced, options, texts, dict(_image_changes(made, options)))
-    reasons = propagate(project, made.before, {made.me: made.starting()}, {made.me: found})
+    found = recreation.find_changes(
+        made, balanced, options, texts, dict(recreation.image_changes(made, options))
+    )
+    reasons = recreation.propagate(project, made.before, {made.me: made.starting()}, {made.me: found})
     yield from describe_preparations(made)
     yield from describe_removals(made)
     order = TopologicalSorter({name: project.dependencies(name) for name in made.starting()}).static_order()
     for name in (each for each in order if each in made.starting()):
         yield f"run {name}"
         if reason := reasons.get((made.me, name)):
-            yield f"  recreate: {reason}"
+            yield f"  {reason.verb}: {reason.text}"
         else:
             yield "  keep" if name in made.before.running(made.me) else "  start"
         for other, how in project.dependencies(name).items():
@@ -74,151 +64,3 @@ def describe_removals(made: plan.Plan) -> Iterator[str]:
     """Describe the removal of moved containers and orphans."""
     for each in made.retiring():
         yield f"remove container {each['name']}, and keep its volumes"
-
-
-def find_changes(
-    made: plan.Plan,
-    balanced: Mapping[str, BalancingChanges],
-    options: plan.UpOptions,
-    texts: Mapping[str, dict[str, str]],
-    known: Mapping[str, str],
-) -> dict[str, str]:
-    """Say why this host's services would be recreated, apart from their images and dependencies.
-
-    ``texts`` has each service's inline configs and secrets, and ``known`` has further reasons.
-    """
-    containers = {name: inputdigests.inspect_containers(made, name) for name in made.local()}
-    digests = inputdigests.for_texts(made, texts)
-    replaced = inputdigests.replaced_folders(made)
-    hashes = _settings_hashes(made, balanced, containers)
-
-    def reasons(name: str, container: Record) -> Iterator[str]:
-        labels = container["Config"]["Labels"]
-        if name in options.recreate:
-            yield "--recreate"
-        if any(each.outdated for each in made.networks.values()):
-            yield "Docker's network is replaced"
-        if name in known:
-            yield known[name]
-        if name in replaced:
-            yield "a mounted folder was replaced"
-        if digests.get(name) != labels.get(inputdigests.LABEL):  # only root can read all files
-            yield f"its configs, secrets or mounted files {'may have' if os.geteuid() else 'have'} changed"
-        if name in balanced and balanced[name].label != labels.get(balance.LABEL):
-            yield "its load balancing has changed"
-        if hashes.get(name) != labels.get(HASH):
-            # Compose 2.26 takes the container id in volumes_from for one more dependency.
-            is_certain = hashes and "volumes_from" not in made.project.services[name]
-            yield f"its settings {'have' if is_certain else 'may have'} changed"
-        if _lacks_volume_or_network(made.project, name, container):
-            yield "Compose may attach another volume or network"  # 2.26 does not
-
-    found = {
-        name: [why for each in containers[name] for why in reasons(name, each)] for name in made.starting()
-    }
-    return {name: min(found[name], key=_rank) for name in found if found[name]}
-
-
-def propagate(
-    project: Project,
-    before: Survey,
-    starting: Mapping[str, list[str]],
-    own: Mapping[str, Mapping[str, str]],
-    moved: Collection[str] = (),
-) -> Reasons:
-    """Add the effects of dependencies to the reasons that each host has found for its ``own`` services."""
-    found = {(host, name): reason for host in own for name, reason in own[host].items()}
-
-    def effects(host: str, name: str) -> Iterator[str]:
-        for other, how in project.dependencies(name).items():
-            is_shared = other in _shared_services(project.services[name])
-            restarts = how.get("restart") and name in before.running(host)
-            if restarts and other in moved:
-                yield f"{other} moves{ONLY_RESTARTED}"
-            for where in (each for each in starting if (each, other) in found):
-                is_uncertain, is_restart = _rank(found[where, other])
-                verb = "may be" if is_uncertain else "is"
-                event = f"{other} {verb} {'restarted' if is_restart else 'recreated'}"
-                if is_shared and where == host and not is_restart:
-                    yield event
-                elif restarts and other in before.running(where):
-                    yield event + ONLY_RESTARTED
-
-    for name in TopologicalSorter(
-        {each: project.dependencies(each) for each in project.services}
-    ).static_order():
-        for host in (each for each in starting if name in starting[each] and before.containers(each, name)):
-            if reasons := [*filter(None, [found.get((host, name))]), *effects(host, name)]:
-                found[host, name] = min(reasons, key=_rank)
-    return found
-
-
-def _rank(reason: str) -> tuple[bool, bool]:
-    """Sort certain reasons before uncertain ones, and then those for a new container before restarts."""
-    return " may " in reason, reason.endswith(ONLY_RESTARTED)
-
-
-def _shared_services(config: Record) -> set[str]:
-    """Return the services whose namespaces or volumes a service uses."""
-    modes = (config.get(key, "") for key in NAMESPACES)
-    names = {each.removeprefix("service:") for each in modes if each.startswith("service:")}
-    return names | {each.partition(":")[0] for each in config.get("volumes_from", ())}
-
-
-def _settings_hashes(
-    made: plan.Plan, balanced: Mapping[str, BalancingChanges], containers: Mapping[str, list[Record]]
-) -> dict[str, str]:
-    """Have this host's Compose hash the resolved services, without reading files. Return {} if it fails."""
-    project = made.project
-    services = copy.deepcopy(project.services)
-    ids = {name: found[0]["Id"] for name, found in containers.items() if found}
-    modes = {f"service:{name}": f"container:{ids[name]}" for name in ids}
-    for name in ids:
-        config = services[name]
-        if digest := containers[name][0]["Config"]["Labels"].get(inputdigests.LABEL):
-            config.setdefault("labels", {})[inputdigests.LABEL] = digest  # it is compared separately
-        # `up` replaces the names of services with the ids of their containers before it takes the hash.
-        config |= {key: modes[config[key]] for key in NAMESPACES if config.get(key) in modes}
-        if sources := config.get("volumes_from"):
-            config["volumes_from"] = [ids.get(each.partition(":")[0], each) for each in sources]
-        for each in (*config.get("secrets", ()), *config.get("configs", ())):
-            if isinstance(each.get("mode"), str):  # Compose 2.26 would read 2.40's "0440" as a decimal number
-                each["mode"] = int(each["mode"], 8)
-    model = {key: getattr(project, key) for key in override.SECTIONS} | {"services": services}
-    text = f"{json.dumps(model, ensure_ascii=False)}\n---\n{override.part(made, balanced)}"
-    command = Compose(Path("/"), ("-",), project.name, ("/dev/null",), ("*",))
-    try:
-        return dict(
-            map(str.split, command.output("config", "--no-consistency", "--hash=*", text=text).splitlines())
-        )
-    except Failed:  # it cannot read some of its own output, such as memswap_limit: "-1"
-        return {}
-
-
-def _lacks_volume_or_network(project: Project, name: str, container: Record) -> bool:
-    """Return whether a volume or network has a new name, which Compose's hash does not cover."""
-    config = project.services[name]
-    keys = (each.get("source") for each in config.get("volumes", ()) if each["type"] == "volume")
-    wanted = {project.volumes[key]["name"] for key in keys if key}
-    wanted |= {project.networks[key]["name"] for key in config.get("networks", ())}
-    present = {each.get("Name") for each in container["Mounts"]}
-    return not wanted <= present.union(container["NetworkSettings"]["Networks"])
-
-
-def _image_changes(made: plan.Plan, options: plan.UpOptions) -> Iterator[tuple[str, str]]:
-    """Yield each service that `up` on this host alone gives another image, with the reason."""
-    for name in made.starting():
-        config = made.project.services[name]
-        image = inspect("image", made.project.image(name))
-        policy = options.pull or config.get("pull_policy", "missing")
-        is_kept = policy in ("missing", "if_not_present", "never") and not (
-            options.build and "build" in config
-        )
-        differs = any(
-            each["Image"] != image.get("Id") for each in inputdigests.inspect_containers(made, name)
-        )
-        # The containerd store, whose images have a Descriptor, gives even an unchanged rebuild a new id.
-        if differs and image and is_kept and "Descriptor" not in image:
-            yield name, "its image has changed"
-        elif differs or not is_kept:
-            yield name, "its image may change"
