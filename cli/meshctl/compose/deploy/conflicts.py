@@ -53,8 +53,12 @@ def check_edits(
     edits: Mapping[str, Mapping[str, str]],
     seen: Collection[tuple[str, str]],
     overwrite: Collection[str],
+    fetch: str = "",
 ) -> None:
-    """Raise Failed if a host's edit would be lost. The origin has had the ``seen`` paths and digests."""
+    """Raise Failed if a host's edit would be lost. The origin has had the ``seen`` paths and digests.
+
+    ``fetch`` is the command that gets an edit, if that would help.
+    """
     harmless = {*seen, *inputs.digests().items()}
     found = {
         host: names
@@ -69,21 +73,21 @@ def check_edits(
     raise refusal(
         f"{first}, which would be replaced or left behind",
         *(f"also, {each}" for each in others),
-        f"to keep it, run: meshctl compose fetch {min(found)}",
+        *([f"to keep it, run: {fetch} {min(found)}"] if fetch else []),
         f"to give it up, add: {flags(sorted(set().union(*found.values())))}",
         "if each host should keep its own mounted file or folder, name that in the placement's per_host",
     )
 
 
 def check_deletions(
-    inputs: Inputs, base: Manifest, gone: set[str], overwrite: Collection[str], me: str
+    inputs: Inputs, base: Manifest, gone: set[str], overwrite: Collection[str], fetch: str
 ) -> None:
     """Raise Failed if a secret or a file that the project still names is ``gone`` from the origin."""
     lost = (gone & (base.secrets | inputs.missing)) | (inputs.missing & base.files().keys())
     if names := unconfirmed(lost, inputs.folder, overwrite):
         raise refusal(
             f"{abbreviate_names(names)} was deployed, but is now missing on this host",
-            f"to get it back, run: meshctl compose fetch {me}",
+            f"to get it back, run: {fetch}",
             f"to deploy without it, add: {flags(names)}",
         )
 

@@ -2,6 +2,8 @@
 
 import contextlib
 import os
+import stat
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -9,10 +11,19 @@ import msgspec
 
 from meshctl.compose.deploy import conflicts
 from meshctl.compose.deploy.revisions import Snapshot
-from meshctl.compose.files import history, inputcopies, inputedits, inputfiles, manifest, override
+from meshctl.compose.files import (
+    history,
+    inputcopies,
+    inputedits,
+    inputfiles,
+    inputmounts,
+    manifest,
+    override,
+)
 from meshctl.compose.files.inputcopies import Change
 from meshctl.compose.files.inputfiles import Entry
 from meshctl.compose.files.inputmounts import is_within
+from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.manifest import Manifest
 from meshctl.compose.files.selection import Selection
 from meshctl.compose.local import lock
@@ -28,14 +39,16 @@ from meshctl.table import abbreviate_names
 
 
 class Offer(NamedTuple):
-    """A host's version of a project."""
+    """A host's version of a project. Its paths are those of the host that fetches it."""
 
     host: str
     manifest: Manifest
     kept: History
     snapshot: bytes
-    files: dict[str, Entry]  # by path: those of its revision, with its edits
+    files: dict[str, Entry]  # those of its revision, with its edits
     needed: set[str]  # the paths without which the project does not work
+    mirrored: set[str]  # as in ``Inputs``
+    per_host: set[str]
     loader: dict[str, Entry]  # it has the remembered options
 
 
@@ -62,38 +75,52 @@ def read_destinations(session: Session, folder: Path) -> dict[str, str]:
 
 @operation
 def read_offer(session: Session, project: str, folder: Path, timeout: float) -> Offer:
-    """Read this host's version of a project."""
+    """Read this host's version of a project, for a host that has it in ``folder``."""
     with lock.hold(project, timeout):
         last = manifest.read(project)
         if not last.deployment:
             hint = f"copy the files that you need from {folder} there yourself"
             raise refusal(f"`up --all` has never deployed {project} to that host", hint)
-        folder = Path(last.folder)
         content = history.read_snapshot(project, last.deployment)
         saved = Snapshot.decode(content)
-        files = dict(saved.inputs.files) if saved else {}
-        edits = inputedits.find(last, last.mounts, saved.inputs.per_host if saved else ())
-        for path in {*last.digests, *edits, *(str(one) for each in edits for one in Path(each).parents)}:
-            if (path in edits or path not in files) and (entry := inputfiles.read(Path(path), folder)):
-                entry.is_mounted = (
-                    files[path].is_mounted if path in files else is_within(Path(path), last.mounts)
-                )
-                files[path] = entry
-        needed = {*saved.inputs.compose_reads, *saved.inputs.mounts} if saved else {str(folder / ".env")}
-        loaders = {
-            each.name: inputfiles.read(each, folder) for each in override.generated_loader_files(folder)
-        }
-        loader = {name: entry for name, entry in loaders.items() if entry}
-        is_own = override.deployed_project(folder) == project
+        # Release 0.2.2161 has saved no snapshot.
+        inputs = (
+            saved.inputs if saved else Inputs(last.folder, secrets={*last.files()}, mirrored={last.folder})
+        )
+        files = _with_edits(inputs, last)
+        links = {path for path, each in files.items() if stat.S_ISLNK(each.mode) and not each.is_mounted}
+
+        def moved(paths: Iterable[str]) -> set[str]:
+            return {last.moved_path(each, str(folder)) for each in paths}
+
+        own = Path(last.folder)
+        loaders = override.generated_loader_files(own) if override.deployed_project(own) == project else []
         return Offer(
             session.me,
-            last,
+            last.moved_to(str(folder)),
             history.read(project),
             content,
-            files,
-            needed | last.secrets,
-            loader if is_own else {},
+            {last.moved_path(path, str(folder)): entry for path, entry in files.items()},
+            moved({*inputs.compose_reads, *inputs.mounts, *inputs.secrets, *links}),
+            moved(inputs.mirrored | inputs.forbidden),
+            moved(inputs.per_host),
+            {each.name: entry for each in loaders if (entry := inputfiles.read(each, own))},
         )
+
+
+def _with_edits(inputs: Inputs, last: Manifest) -> dict[str, Entry]:
+    folder = Path(last.folder)
+    edited = {*inputedits.find(last, inputs.mounts, inputs.per_host), *inputcopies.forbidden_files(inputs)}
+    targets = (inputmounts.resolve(Path(each), folder) for each in edited)  # a renewal may be a new link
+    edited |= {str(each) for each in targets if folder in each.parents}
+    files = dict(inputs.files)
+    for path in {*last.digests, *edited, *(str(one) for each in edited for one in Path(each).parents)}:
+        if (path in edited or path not in files) and (entry := inputfiles.read(Path(path), folder)):
+            entry.is_mounted = (
+                files[path].is_mounted if path in files else is_within(Path(path), inputs.mounts)
+            )
+            files[path] = entry
+    return files
 
 
 @operation
@@ -103,59 +130,73 @@ def merge_offer(
     """Apply another host's changes to this host's files, and describe them."""
     with lock.hold(project, timeout):
         base = manifest.read_base(project, folder)
-        theirs = offer.manifest.moved_to(str(folder))
+        theirs = offer.manifest
         is_news = theirs.deployment not in base.ids()
-        changes, lost, fetched = _plan_merge(base, offer, folder)
+        changes = _plan_merge(base, offer, folder)
+        lost = [
+            str(each.path)
+            for each in changes
+            if each.present and each.discards_edit and each.present.digest != base.fetched.get(str(each.path))
+        ]
         if names := conflicts.unconfirmed(lost, str(folder), overwrite):
             raise refusal(
                 f"{abbreviate_names(names)} has changed on both hosts",
                 f"to take the other host's version and back up this one, add: {conflicts.flags(names)}",
                 "to keep this host's version, give the same options to meshctl compose up --all",
             )
+        inputcopies.check_secrets_stay_private(Inputs(str(folder), files=offer.files, secrets=theirs.secrets))
         inputcopies.apply(project, changes)
+        edits = {
+            key: each.digest for key, each in offer.files.items() if each.digest != theirs.digests.get(key)
+        }
         if is_news:
             _adopt_revision(project, folder, offer)
         merged = msgspec.structs.replace(
             theirs if is_news else base,
             ancestors=base.ids() + theirs.ids(),
             mounts=base.mounts,
-            fetched=base.fetched | ({} if offer.host == session.me else fetched),
+            fetched=base.fetched | ({} if offer.host == session.me else edits),
         )
         manifest.write(project, merged)
     lines = [str(each) for each in changes if each.changes_files]
     return lines + [f"this folder has revision {each.number}" for each in offer.kept[-1:] if is_news]
 
 
-def _plan_merge(base: Manifest, offer: Offer, folder: Path) -> tuple[list[Change], set[str], dict[str, str]]:
-    """Return the changes to this host's files, the conflicting paths, and the other host's edits."""
-    theirs = offer.manifest.moved_to(str(folder))
-    files = {offer.manifest.moved_path(path, str(folder)): entry for path, entry in offer.files.items()}
-    needed = {offer.manifest.moved_path(path, str(folder)) for path in offer.needed}
-    absent = [each for each in needed & base.digests.keys() if not has_files(each)]
-    common = {}  # if neither revision includes the other, each difference may be this host's change
+def _plan_merge(base: Manifest, offer: Offer, folder: Path) -> list[Change]:
+    """Return the changes that bring in what the other host has changed since the common revision."""
+    theirs = offer.manifest
+    common = dict(base.digests.items() & theirs.digests.items())
     if theirs.deployment in base.ids():
         common = theirs.digests
     elif base.deployment in theirs.ids():
         common = base.digests
+    # Then the other missing files are hardly deliberate either.
+    has_lost_files = not all(map(has_files, offer.needed & base.digests.keys()))
     changes = []
-    lost = set()
-    for key in sorted(files.keys() | (common or base.digests).keys()):
+    for key in sorted(offer.files.keys() | base.digests.keys() | common.keys()):
         path = Path(key)
-        wanted = files.get(key)
+        wanted = offer.files.get(key)
         present = inputfiles.read(path, folder)
         change = Change(path, inputedits.display_name(key, str(folder)), present, wanted, common.get(key))
         if not wanted:
-            is_taken = change.discards_content and folder in path.parents
-        elif wanted.is_folder:
-            is_taken = not present
-        else:
-            is_taken = change.changes_files and (wanted.digest != common.get(key) or is_within(path, absent))
-        if is_taken:
+            is_mirrored = is_within(path, offer.mirrored) and not is_within(path, offer.per_host)
+            if key in common and change.discards_content and is_mirrored and folder in path.parents:
+                changes.append(change)
+        elif not present:
+            if has_lost_files or wanted.digest != common.get(key) or _has_news_below(path, offer, common):
+                changes.append(change)
+        elif present.digest == wanted.digest:
+            if path.is_relative_to(folder) and (closed := present.no_more_open_than(wanted)):
+                changes.append(change._replace(wanted=closed))
+        elif wanted.digest != common.get(key) and not wanted.is_folder:
             changes.append(change)
-            if present and change.discards_edit and present.digest != base.fetched.get(key):
-                lost.add(key)
-    edits = {key: each.digest for key, each in files.items() if each.digest != theirs.digests.get(key)}
-    return changes, lost, edits
+    return changes
+
+
+def _has_news_below(path: Path, offer: Offer, common: dict[str, str]) -> bool:
+    return any(
+        path in Path(key).parents and each.digest != common.get(key) for key, each in offer.files.items()
+    )
 
 
 def _adopt_revision(project: str, folder: Path, offer: Offer) -> None:

@@ -175,7 +175,7 @@ class Distribution:
         request = self.request
         policy = self.need.policy
         recorded = request.recorded.get(self.need.image, {}).get(self.architectures[host])
-        if request.is_rollback:
+        if request.is_rollback and recorded:
             return recorded
         if policy.must_build or policy.must_pull or "@" in self.need.image:
             return None
@@ -186,7 +186,7 @@ class Distribution:
         own = self.copies.get(self.origin)
         if request.build and own and own.is_local and self.is_like_origin(host):  # it was made by hand
             present = self._find(digest)
-            if not present or own.created > present.created:
+            if not present or own.created >= present.created:  # some tools give all images one date
                 return own.digest
         return digest
 
@@ -212,7 +212,9 @@ class Distribution:
         if "@" in self.need.image:  # `docker save` drops a pinned digest
             return self.copies.get(host)
         if host in self.copies and len(self._running_digests(host)) > 1 and not is_asked:
-            return self.copies[host]  # no revision says which of the replicas is right
+            return [*self.running[host], self.copies[host]][
+                0
+            ]  # no revision says which of the replicas is right
 
         def rank(name: str) -> tuple[bool, bool, float, bool]:
             copy = self.copies[name]
@@ -247,7 +249,7 @@ class Distribution:
         own = self.copies.get(host)
         if not own or own.digest == chosen.digest or own.digest in self.request.known:
             return False
-        return own.created > chosen.created or not own.is_local
+        return own.created >= chosen.created or not own.is_local
 
     def lost(self) -> Failed:
         """Return the error for a revision's image that no host has any more."""
@@ -293,8 +295,12 @@ class Distribution:
             host
             for host, copy in self.copies.items()
             if host in (self.origin, *final) and (chosen := by_architecture.get(self.architectures[host]))
-            if self.keeps_own_tag(host, chosen) and copy.created > chosen.created
+            if self.keeps_own_tag(host, chosen) and copy.created >= chosen.created
         ]
+        own = self.copies.get(self.origin)
+        is_meant = self.request.build and own and own.is_local and not need.policy.may_build
+        if is_meant and own and own.digest not in {each.digest for each in final.values()}:
+            yield f"{need.image} on {self.origin} is older than the one that runs, and is not used"
         if self.origin in unused and self.copies[self.origin].is_local:
             option = "--build"
         if unused and not self.request.is_rollback:

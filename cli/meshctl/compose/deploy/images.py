@@ -96,7 +96,8 @@ class Images:
         if origin not in pulled and pull(group.origin):  # it may be the only host that can use the registry
             return {origin}
         own = found.copies.get(origin)  # the containerd store does not show that it was built by hand
-        is_new = own and self._request.known and own.digest not in self._request.known
+        known = self._request.known
+        is_new = own and known and (own.digest not in known or self._request.is_binding)
         if not (need.policy.may_build or is_new or any(each.is_local for each in found.copies.values())):
             hint = f"check its name and root's `docker login`, or build or load it on {origin}"
             raise Failed(f"{format_names(pulled)} cannot pull the image {need.image}; {UNCHANGED}", hint)

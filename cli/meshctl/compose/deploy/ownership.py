@@ -49,7 +49,10 @@ def release_foreign_hosts(
     is_member = own.is_deployed or own.has_manifest or "." in overwrite
     foreign = set()
     for host, each in found.items():
-        if each.digest == own.digest or (is_member if each.is_deployed else not each.folders):
+        # Hosts often run one Compose file, each on its own. So it counts only on a host of the project.
+        is_joining = not (is_removal or group.is_leaving(host))
+        is_same = each.digest == own.digest and (each.is_deployed or is_joining)
+        if is_same or (is_member if each.is_deployed else not each.folders):
             continue
         rename = "if that is another application, give yours another folder and name"
         if each.is_deployed:
@@ -58,7 +61,7 @@ def release_foreign_hosts(
             raise refusal(
                 f"{host} has a project {name} with other files, which this host has never had", *hints
             )
-        what = f"plain Compose runs another project {name} on {host}, from {min(each.folders)}"
+        what = f"plain Compose runs a project {name} on {host}, from {min(each.folders)}"
         if is_removal or group.is_leaving(host):
             warn(f"{what}; it is left alone")
             foreign.add(host)

@@ -75,10 +75,13 @@ class Revisions:
         self._options = options
         self._restored = restored
         self._base = group.origin.call(read_base)  # now, because the files have just been read
+        name = group.source.options.get("name")
+        self._meshctl = f"meshctl compose -p {name}" if name else "meshctl compose"  # for hints
         self._manifests: dict[str, Manifest] = {}
         self._history: History = []  # the newest of any host
         self._ancestors: list[str] = []
         self._known_images: set[str] = set()
+        self._is_deployed = False  # whether a host has a container on the cluster's networks
         self._holders: list[Connection] = []  # the hosts that have the new revision
         self.number = 0  # the highest that any member knows, and after ``begin`` the new one
 
@@ -99,22 +102,25 @@ class Revisions:
         self._ancestors = [one for each in self._manifests.values() for one in each.ids()]
         self.number = self._history[-1].number if self._history else 0
         for host, (other, kept) in sorted(states.items(), key=lambda pair: -_last_number(pair[1][1])):
-            self._check_host(host, other, kept)
+            if kept or not self._history:  # otherwise it has missed the first revision, and so is behind
+                self._check_host(host, other, kept)
         self._check_other_members()
         if not self._restored:
             base = self._base
-            conflicts.check_deletions(
-                self._inputs, base.manifest, base.gone, self._options.overwrite, group.origin.name
-            )
+            me = group.origin.name
+            # A deployment of 0.2.2161 has saved no copy on the origin.
+            holder = me if states[me][1] else min(states.keys() - {me}, default=me)
+            fetch = f"{self._meshctl} fetch {holder}"
+            conflicts.check_deletions(self._inputs, base.manifest, base.gone, self._options.overwrite, fetch)
             before = self._history[-1].content.mounts if self._history else {}
             conflicts.check_classes(self._inputs, before, group.project, group.placement)
 
     def _check_host(self, host: str, other: Manifest, kept: History) -> None:
         base = self._base.manifest
-        what = f"this folder lacks the last deployment on {host}"
+        what = f"{host} has had another deployment than this folder, which may be older or newer"
         if kept and kept[-1].id == other.deployment:
             what = f"this folder lacks revision {kept[-1].number}, which {kept[-1].origin} has deployed"
-        fetch = f"to get it, run: meshctl compose fetch {host}"
+        fetch = f"to get it, run: {self._meshctl} fetch {host}"
         if self._restored:
             if other.deployment not in ("", *base.ids()):
                 raise refusal(what, fetch)
@@ -126,7 +132,7 @@ class Revisions:
             what = f"another deployment has just changed {abbreviate_names(names)}"
             raise refusal(what, "check the files, and repeat the command")
         raise refusal(
-            f"{what}, and differs from it in {abbreviate_names(names)}",
+            f"{what}; they differ in {abbreviate_names(names)}",
             fetch,
             f"to deploy this folder's version instead, add: {conflicts.flags(names)}",
         )
@@ -135,13 +141,14 @@ class Revisions:
         """Ask the daemons too, because a later revision may have left all the hosts that the origin knows."""
         group = self._group
         now = group.origin.call(hosts.survey_hosts, group.project.name)
+        self._is_deployed = any(each["meshd"] for host in now.hosts for each in now.containers(host))
         for host, summary in now.revisions().items():
             if summary.number < self.number or summary.id in self._ancestors or host in group.connections:
                 continue
             if "." not in self._options.overwrite:
                 raise refusal(
                     f"this folder lacks revision {summary.number}, which {summary.origin} has deployed",
-                    f"to get it, run: meshctl compose fetch {host}",
+                    f"to get it, run: {self._meshctl} fetch {host}",
                     "to deploy this folder's files instead, add: --overwrite .",
                 )
             self.number = summary.number
@@ -151,7 +158,8 @@ class Revisions:
         """Raise Failed if one of the hosts' edits would be lost without the user's word."""
         fetched = {} if self._restored else self._base.manifest.fetched
         seen = {*self._base.seen, *fetched.items()}
-        conflicts.check_edits(self._inputs, edits, seen, self._options.overwrite)
+        fetch = "" if self._restored else f"{self._meshctl} fetch"
+        conflicts.check_edits(self._inputs, edits, seen, self._options.overwrite, fetch)
 
     def image_request(self) -> Request:
         """Return the options and records that choose the images."""
@@ -163,9 +171,12 @@ class Revisions:
         if not self._history:
             return request
         latest = self._history[-1]
-        # A host that knows the revision, but has another manifest, has since been deployed by 0.2.2161.
-        behind = {host for host, each in self._manifests.items() if latest.id not in each.ids()}
-        if len(behind) == len(self._manifests):
+        behind = {
+            host for host, each in self._manifests.items() if each.deployment and latest.id not in each.ids()
+        }
+        # The revision is outdated after `down` and `forget`, or if 0.2.2161 has deployed the project since.
+        is_finished = not self._manifests[self._group.origin.name].deployment and not self._is_deployed
+        if is_finished or all(latest.id not in each.ids() for each in self._manifests.values()):
             return request
         return request._replace(
             recorded=latest.content.images, is_binding=not latest.is_complete, behind=behind
@@ -192,7 +203,7 @@ class Revisions:
         else:
             for each in kept:
                 if self._restored:
-                    each.is_undone = each.number > self._restored.target.number
+                    each.is_undone |= each.number > self._restored.target.number
             self.number += 1
             now_ms = time.time_ns() // 1_000_000
             new = Revision(
@@ -227,7 +238,7 @@ class Revisions:
         if self._restored or not self._holders or self._history[-1].is_complete:
             return repeat
         if target := revision.rollback_target(self._history):
-            return f"{repeat}, or go back to revision {target.number}: meshctl compose rollback"
+            return f"{repeat}, or go back to revision {target.number}: {self._meshctl} rollback"
         return f"{repeat}, or restore the former files first to go back"
 
 
@@ -242,7 +253,6 @@ def restore(group: Group, selection: Selection, number: int | None, *, keep_plac
     group.source = restored.source
     group.connect_others(optional=False)
     target = restored.target
-    note(f"going back to revision {target.number}, which {target.origin} has deployed")
     if target.jobs_since:
         warn(
             f"the job {format_names(target.jobs_since)} has run since revision {target.number}; "
@@ -277,9 +287,22 @@ def load_revision(
     if os.path.realpath(target.content.folder) != os.path.realpath(folder):
         what = f"revision {target.number} was deployed from {target.content.folder}"
         raise refusal(what, "run the command in that folder; if it has been renamed, give it that name again")
+    state = "complete" if kept[-1].is_complete else "incomplete"
+    note(f"revision {kept[-1].number} is {state}; rolling back to revision {target.number}")
+    _keep_outside_files(snapshot.inputs)
     source, inputs = _with_current_placement(session, snapshot) if keep_placement else snapshot
     hosts.set_project(session, source)
     return Restored(target, source, inputs)
+
+
+def _keep_outside_files(inputs: Inputs) -> None:
+    """Take today's version of the files that other programs may own, such as a renewed certificate."""
+    folder = Path(inputs.folder)
+    for key, entry in inputs.files.items():
+        present = None if Path(key).is_relative_to(folder) else inputfiles.read(Path(key), folder)
+        if present and not present.is_folder and present.digest != entry.digest:
+            warn(f"{key} is outside the project's folder, and is not rolled back")
+            entry.content = present.content
 
 
 def _with_current_placement(session: Session, snapshot: Snapshot) -> Snapshot:

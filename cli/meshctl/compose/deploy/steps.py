@@ -125,10 +125,8 @@ def _check_compose_knows_the_keys(session: Session) -> None:
 def install_inputs(session: Session, expendable: dict[str, str], role: Role) -> None:
     """Write the project's files. Of this host's edits, only the ``expendable`` ones may be replaced."""
     changes = inputcopies.install(session.inputs, session.plan, expendable, is_source=role is Role.SOURCE)
-    # The label may stay the same, but a container that mounts a single file would go on seeing the edit.
-    session.rollout.stale |= inputcopies.affected_services(
-        session.inputs, [each for each in changes if each.discards_edit]
-    )
+    # The label may stay the same, but a container that mounts a single file would go on seeing the old one.
+    session.rollout.stale |= inputcopies.affected_services(session.inputs, changes)
 
 
 @operation

@@ -9,8 +9,6 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
-
 from meshctl.compose.files import inputedits, inputfiles, inputmounts, manifest, override
 from meshctl.compose.files.inputfiles import Entry
 from meshctl.compose.files.inputmounts import is_within
@@ -69,7 +67,7 @@ def check(inputs: Inputs, plan: Plan, *, is_source: bool) -> list[Change]:
         return []
     changes = plan_changes(inputs, manifest.read(plan.project.name))
     _check_uncopied(inputs, plan)
-    _check_secrets_stay_private(inputs)
+    check_secrets_stay_private(inputs)
     warn(*_warnings(inputs, changes))
     return changes
 
@@ -129,7 +127,7 @@ def require_unchanged(inputs: Inputs) -> None:
     """Raise Failed if a file that Compose reads has been edited since ``install``."""
     folder = Path(inputs.folder)
     links = {path for path, each in inputs.files.items() if stat.S_ISLNK(each.mode) and not each.is_mounted}
-    edited = _forbidden_files(inputs)
+    edited = forbidden_files(inputs)
     for path in inputs.compose_reads | links:
         if inputfiles.read_digest(Path(path), folder) != inputs.files[path].digest:
             edited.add(path)
@@ -138,7 +136,7 @@ def require_unchanged(inputs: Inputs) -> None:
 
 
 def _require_source_unchanged(inputs: Inputs) -> None:
-    edited = _forbidden_files(inputs)
+    edited = forbidden_files(inputs)
     for path, entry in inputs.files.items():
         if (
             not entry.is_rewritable
@@ -159,10 +157,9 @@ def plan_changes(inputs: Inputs, last: Manifest, forced: Collection[str] = ()) -
         wanted = inputs.files.get(key)
         if present and wanted and present.is_folder and wanted.is_folder and not wanted.is_mounted:
             # A folder may protect a secret, so it gets no wider mode. Those above the project are not ours.
-            mode = present.mode & (wanted.mode | ~0o055)
-            if mode == present.mode or not path.is_relative_to(folder):
+            wanted = present.no_more_open_than(wanted)
+            if not wanted or not path.is_relative_to(folder):
                 continue
-            wanted = msgspec.structs.replace(wanted, mode=mode)
         change = Change(
             path, inputedits.display_name(key, inputs.folder), present, wanted, last.digests.get(key)
         )
@@ -174,7 +171,7 @@ def plan_changes(inputs: Inputs, last: Manifest, forced: Collection[str] = ()) -
 
 def _obsolete_paths(inputs: Inputs, last: Manifest) -> set[str]:
     folder = Path(inputs.folder)
-    found = _forbidden_files(inputs)
+    found = forbidden_files(inputs)
     for path in map(Path, last.digests.keys() - inputs.files.keys()):
         is_deleted = is_within(path, inputs.mirrored) and not is_within(path, inputs.per_host)
         if is_deleted and folder in path.parents and inputmounts.resolve(path.parent, folder) == path.parent:
@@ -182,7 +179,8 @@ def _obsolete_paths(inputs: Inputs, last: Manifest) -> set[str]:
     return found
 
 
-def _forbidden_files(inputs: Inputs) -> set[str]:
+def forbidden_files(inputs: Inputs) -> set[str]:
+    """Return this host's files that Compose would load, and that the inputs lack."""
     return {
         each for each in inputs.forbidden if os.path.isfile(each) and not override.is_loader_path(Path(each))
     }
@@ -237,23 +235,22 @@ def _check_uncopied(inputs: Inputs, plan: Plan) -> None:
         warn(f"{what}, so this host's copy may differ from the origin's; {hint}")
 
 
-def _check_secrets_stay_private(inputs: Inputs) -> None:
+def check_secrets_stay_private(inputs: Inputs) -> None:
     """Raise Failed if only a folder above the project protects a secret, and that folder is open here."""
 
-    def is_open(path: Path) -> bool:
-        mode = inputs.files[str(path)].mode
-        if str(path) in inputs.secrets:
-            return bool(mode & stat.S_IROTH)
-        if path.exists() and not path.is_relative_to(inputs.folder):
-            mode = path.stat().st_mode
-        return bool(mode & stat.S_IXOTH)
+    def origin_mode(path: Path) -> int:
+        return inputs.files[str(path)].mode if str(path) in inputs.files else 0o755
 
-    for path in map(Path, sorted(inputs.secrets)):
-        closed = [each for each in path.parents if not inputs.files[str(each)].mode & stat.S_IXOTH]
-        if closed and all(map(is_open, (path, *path.parents))):
+    def is_open(path: Path) -> bool:
+        is_kept = path.exists() and not path.is_relative_to(inputs.folder)
+        return bool((path.stat().st_mode if is_kept else origin_mode(path)) & stat.S_IXOTH)
+
+    for path in map(Path, sorted(inputs.secrets & inputs.files.keys())):
+        closed = [each for each in path.parents if not origin_mode(each) & stat.S_IXOTH]
+        if closed and origin_mode(path) & stat.S_IROTH and all(map(is_open, path.parents)):
             raise refusal(
                 f"all users of this host could read {path}, because {closed[0]} is open here",
-                f"close that folder here, or on the origin, run: chmod o= {shlex.quote(str(path.parent))}",
+                f"close that folder here, or on the other host run: chmod o= {shlex.quote(str(path.parent))}",
             )
 
 

@@ -45,6 +45,11 @@ class Entry(msgspec.Struct):
         private_bits = (self.mode >> 6) & ~self.mode & (stat.S_IROTH | stat.S_IXOTH)
         return self.is_rewritable or (self.is_mounted and bool(private_bits))
 
+    def no_more_open_than(self, other: "Entry") -> "Entry | None":
+        """Return ``other`` with only the read permissions that both have, or None if this has no more."""
+        mode = self.mode & (other.mode | ~0o055)
+        return msgspec.structs.replace(other, mode=mode) if mode != self.mode else None
+
     def local_owner(self, present: "Entry | None") -> tuple[int, int]:
         """Return the uid and gid for this host's copy. Here, the same numbers may be another person's."""
         if self.needs_same_ids:

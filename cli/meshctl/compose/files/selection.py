@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import click
 
-from meshctl.compose.files import override
+from meshctl.compose.files import manifest, override
 from meshctl.compose.model.project import Compose
 from meshctl.errors import Failed
 from meshctl.group import combine_options, repeatable_option
@@ -58,8 +58,9 @@ class Selection(NamedTuple):
     def project_name(self) -> str:
         """Return the project's name, if possible without its files, which may be broken. Raises Failed."""
         name = self.name or os.environ.get("COMPOSE_PROJECT_NAME")
-        if not (self.files or self.env_files):
-            name = name or override.deployed_project(override.project_folder(()))
+        folder = override.project_folder(self.files)
+        if not (name or self.files or self.env_files) and (last := override.deployed_project(folder)):
+            name = last if manifest.read_base(last, folder).deployment else None  # a copy has the loader too
         name = name or self.locate()[0].read().name
         if not re.fullmatch("[a-z0-9][a-z0-9_-]*", name):
             raise Failed(f"{name} is not a valid project name; nothing was changed", "see docker compose ls")

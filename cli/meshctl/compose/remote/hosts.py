@@ -109,7 +109,8 @@ class Group:
             hint = (
                 f"check that this works{user}: ssh -t {shlex.quote(destination)} sudo meshctl status\n"
                 f'for another destination, write {name} = "USER@ADDRESS" under [ssh] in the placement\n'
-                f"to go on without {name} while it is down, remove it from the placement"
+                f"to go on without {name} while it is down, remove it from the placement; "
+                "a rollback also needs --keep-placement"
             )
             with _warning_of_failure(optional):
                 if lab_host := lab.find_host(destination, folder):
