@@ -242,12 +242,14 @@ def down(ctx: click.Context, /, all_hosts: bool, **_: Any) -> None:
     """
     if all_hosts:
         with hosts.connect(ctx.obj.socket, Selection.of(ctx)) as group:
+            group.origin.call(steps.check_name, UpOptions(), Selection.of(ctx).name)
             parts = [{"host": host, "removed": names} for host, names in take_down(group, LOCK_S).items()]
         ctx.obj.emit({"project": group.project.name, "hosts": parts}, list)
         return
     me = host_name(ctx.obj, changing=True)
     command = Selection.of(ctx).locate()[0]
     project = command.read()
+    renames.check(command, project, UpOptions(), Selection.of(ctx).name)
     with lock.hold(project.name, LOCK_S):
         removed = [each["name"] for each in teardown.down(ctx.obj.client, me, command, project)]
     ctx.obj.emit({"project": project.name, "host": me, "removed": removed}, list)

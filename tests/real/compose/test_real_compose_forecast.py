@@ -132,7 +132,7 @@ def test_the_forecast_covers_a_takeover_a_move_and_files_on_the_origin(folders):
     check(folders, one, "meshctl compose rollback", {"host2 worker": "recreate"})
     check(folders, one, f"{ALL} --recreate db", {"host1 db": "recreate", "host2 worker": "restart"})
     one("cp -r conf same; rm -r conf; mv same conf")
-    assert "recreate api: a mounted folder was replaced" in one(f"{ALL} --dry-run")
+    assert "recreate api: a mounted file or folder was replaced" in one(f"{ALL} --dry-run")
     one(ALL)
     assert one.inside("api", "cat /conf/a") == "2"
     write([one], "compose.override.yaml", "networks: {default: {name: renamed}}")

@@ -22,9 +22,9 @@ def check(command: Compose, project: Project, options: UpOptions, given_name: st
             what = f"these files have been deployed as the project {former}"
             if is_same_folder:
                 raise refusal(
-                    f"{what}, whose containers and data the project {project.name} would not get",
+                    f"{what}, whose containers and data do not belong to {project.name}",
                     KEEP_NAME.format(former),
-                    f"to start a separate project, add: -p {project.name}",
+                    f"if you mean a separate project, add: -p {project.name}",
                 )
             warn(f"{what} from another folder; {project.name} is a second project, with its own data")
 
@@ -46,5 +46,5 @@ def _former_names(command: Compose, project: Project) -> Iterator[tuple[str, boo
         )
         if name == named:
             yield name, not is_copy
-        elif is_alike and not is_copy:  # `down` has removed the loader, or this is a new checkout
+        elif is_alike:  # `down` has removed the loader, or this is another checkout
             yield name, last.folder == str(folder) or last.inode == folder.stat().st_ino

@@ -88,7 +88,7 @@ def check_deletions(
         raise refusal(
             f"{abbreviate_names(names)} was deployed, but is now missing on this host",
             f"to get it back, run: {fetch}",
-            f"to deploy without it, add: {flags(names)}",
+            f"if you have deleted it on purpose, add: {flags(names)}",
         )
 
 

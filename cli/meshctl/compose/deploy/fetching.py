@@ -3,7 +3,6 @@
 import contextlib
 import os
 import stat
-from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,10 +44,7 @@ class Offer(NamedTuple):
     manifest: Manifest
     kept: History
     snapshot: bytes
-    files: dict[str, Entry]  # those of its revision, with its edits
-    needed: set[str]  # the paths without which the project does not work
-    mirrored: set[str]  # as in ``Inputs``
-    per_host: set[str]
+    inputs: Inputs  # those of its revision, with its edits
     loader: dict[str, Entry]  # it has the remembered options
 
 
@@ -77,22 +73,16 @@ def read_destinations(session: Session, folder: Path) -> dict[str, str]:
 def read_offer(session: Session, project: str, folder: Path, timeout: float) -> Offer:
     """Read this host's version of a project, for a host that has it in ``folder``."""
     with lock.hold(project, timeout):
-        last = manifest.read(project)
+        last = manifest.locate(project, folder)
         if not last.deployment:
             hint = f"copy the files that you need from {folder} there yourself"
             raise refusal(f"`up --all` has never deployed {project} to that host", hint)
         content = history.read_snapshot(project, last.deployment)
         saved = Snapshot.decode(content)
         # Release 0.2.2161 has saved no snapshot.
-        inputs = (
-            saved.inputs if saved else Inputs(last.folder, secrets={*last.files()}, mirrored={last.folder})
-        )
-        files = _with_edits(inputs, last)
-        links = {path for path, each in files.items() if stat.S_ISLNK(each.mode) and not each.is_mounted}
-
-        def moved(paths: Iterable[str]) -> set[str]:
-            return {last.moved_path(each, str(folder)) for each in paths}
-
+        inputs = Inputs(last.folder, secrets={*last.files()}, mirrored={last.folder})
+        inputs = saved.inputs.moved_to(last.folder) if saved else inputs
+        inputs.files = _with_edits(inputs, last)
         own = Path(last.folder)
         loaders = override.generated_loader_files(own) if override.deployed_project(own) == project else []
         return Offer(
@@ -100,10 +90,7 @@ def read_offer(session: Session, project: str, folder: Path, timeout: float) -> 
             last.moved_to(str(folder)),
             history.read(project),
             content,
-            {last.moved_path(path, str(folder)): entry for path, entry in files.items()},
-            moved({*inputs.compose_reads, *inputs.mounts, *inputs.secrets, *links}),
-            moved(inputs.mirrored | inputs.forbidden),
-            moved(inputs.per_host),
+            inputs.moved_to(str(folder)),
             {each.name: entry for each in loaders if (entry := inputfiles.read(each, own))},
         )
 
@@ -136,7 +123,9 @@ def merge_offer(
         lost = [
             str(each.path)
             for each in changes
-            if each.present and each.discards_edit and each.present.digest != base.fetched.get(str(each.path))
+            if each.present
+            and each.discards_edit
+            and (offer.host, each.present.digest) != base.fetched.get(str(each.path))
         ]
         if names := conflicts.unconfirmed(lost, str(folder), overwrite):
             raise refusal(
@@ -144,10 +133,12 @@ def merge_offer(
                 f"to take the other host's version and back up this one, add: {conflicts.flags(names)}",
                 "to keep this host's version, give the same options to meshctl compose up --all",
             )
-        inputcopies.check_secrets_stay_private(Inputs(str(folder), files=offer.files, secrets=theirs.secrets))
+        inputcopies.check_secrets_stay_private(offer.inputs)
         inputcopies.apply(project, changes)
         edits = {
-            key: each.digest for key, each in offer.files.items() if each.digest != theirs.digests.get(key)
+            key: (offer.host, each.digest)
+            for key, each in offer.inputs.files.items()
+            if each.digest != theirs.digests.get(key)
         }
         if is_news:
             _adopt_revision(project, folder, offer)
@@ -170,16 +161,21 @@ def _plan_merge(base: Manifest, offer: Offer, folder: Path) -> list[Change]:
         common = theirs.digests
     elif base.deployment in theirs.ids():
         common = base.digests
-    # Then the other missing files are hardly deliberate either.
-    has_lost_files = not all(map(has_files, offer.needed & base.digests.keys()))
+    inputs = offer.inputs
+    needed = {path for path, each in inputs.files.items() if stat.S_ISLNK(each.mode) and not each.is_mounted}
+    needed.update(inputs.compose_reads, inputs.mounts, inputs.secrets)
+    # If one of those is gone, as after `git clean`, the other missing files are hardly deliberate either.
+    has_lost_files = not all(map(has_files, needed & base.digests.keys()))
     changes = []
-    for key in sorted(offer.files.keys() | base.digests.keys() | common.keys()):
+    for key in sorted(offer.inputs.files.keys() | base.digests.keys() | common.keys()):
         path = Path(key)
-        wanted = offer.files.get(key)
+        wanted = offer.inputs.files.get(key)
         present = inputfiles.read(path, folder)
         change = Change(path, inputedits.display_name(key, str(folder)), present, wanted, common.get(key))
         if not wanted:
-            is_mirrored = is_within(path, offer.mirrored) and not is_within(path, offer.per_host)
+            is_mirrored = is_within(path, inputs.mirrored | inputs.forbidden) and not is_within(
+                path, inputs.per_host
+            )
             if key in common and change.discards_content and is_mirrored and folder in path.parents:
                 changes.append(change)
         elif not present:
@@ -195,7 +191,8 @@ def _plan_merge(base: Manifest, offer: Offer, folder: Path) -> list[Change]:
 
 def _has_news_below(path: Path, offer: Offer, common: dict[str, str]) -> bool:
     return any(
-        path in Path(key).parents and each.digest != common.get(key) for key, each in offer.files.items()
+        path in Path(key).parents and each.digest != common.get(key)
+        for key, each in offer.inputs.files.items()
     )
 
 

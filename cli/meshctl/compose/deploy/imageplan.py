@@ -249,7 +249,8 @@ class Distribution:
         own = self.copies.get(host)
         if not own or own.digest == chosen.digest or own.digest in self.request.known:
             return False
-        return own.created >= chosen.created or not own.is_local
+        # Before its first revision, an older image of the project's own is simply outdated.
+        return self.need.image in self.request.recorded or own.created >= chosen.created or not own.is_local
 
     def lost(self) -> Failed:
         """Return the error for a revision's image that no host has any more."""

@@ -157,7 +157,7 @@ class Revisions:
     def check_edits(self, edits: Mapping[str, Mapping[str, str]]) -> None:
         """Raise Failed if one of the hosts' edits would be lost without the user's word."""
         fetched = {} if self._restored else self._base.manifest.fetched
-        seen = {*self._base.seen, *fetched.items()}
+        seen = {*self._base.seen, *((path, digest) for path, (_, digest) in fetched.items())}
         fetch = "" if self._restored else f"{self._meshctl} fetch"
         conflicts.check_edits(self._inputs, edits, seen, self._options.overwrite, fetch)
 

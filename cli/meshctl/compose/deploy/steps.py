@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from meshctl import dockercli
 from meshctl.compose.checks import checks, renames
-from meshctl.compose.files import inputcopies, inputedits, inputs, manifest, override
+from meshctl.compose.files import inputcopies, inputedits, inputs, override
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.local import dryrun, lock, teardown
 from meshctl.compose.local.rollout import Rollout
@@ -88,8 +88,7 @@ def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Rol
     removals = [*dryrun.describe_removals(plan)]
     edits = {}
     if role is not Role.SOURCE:
-        last = manifest.read(plan.project.name)
-        edits = inputedits.left_behind(incoming, plan, last, is_leaving=role is Role.LEAVING)
+        edits = inputedits.left_behind(incoming, plan, is_leaving=role is Role.LEAVING)
     if role is Role.LEAVING:
         return HostPlan([], False, [], {}, edits, set(), [], [], removals)
     if role is Role.COPY:
@@ -124,9 +123,7 @@ def _check_compose_knows_the_keys(session: Session) -> None:
 @operation
 def install_inputs(session: Session, expendable: dict[str, str], role: Role) -> None:
     """Write the project's files. Of this host's edits, only the ``expendable`` ones may be replaced."""
-    changes = inputcopies.install(session.inputs, session.plan, expendable, is_source=role is Role.SOURCE)
-    # The label may stay the same, but a container that mounts a single file would go on seeing the old one.
-    session.rollout.stale |= inputcopies.affected_services(session.inputs, changes)
+    inputcopies.install(session.inputs, session.plan, expendable, is_source=role is Role.SOURCE)
 
 
 @operation

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from meshctl.compose.files import inputedits, inputfiles, inputmounts, manifest, override
+from meshctl.compose.files import inputedits, inputfiles, inputmounts, manifest, override, stalemounts
 from meshctl.compose.files.inputfiles import Entry
 from meshctl.compose.files.inputmounts import is_within
 from meshctl.compose.files.inputs import Inputs
@@ -65,29 +65,29 @@ def check(inputs: Inputs, plan: Plan, *, is_source: bool) -> list[Change]:
     if is_source:
         _require_source_unchanged(inputs)
         return []
-    changes = plan_changes(inputs, manifest.read(plan.project.name))
+    changes = plan_changes(inputs, manifest.locate(plan.project.name, plan.project.folder))
     _check_uncopied(inputs, plan)
     check_secrets_stay_private(inputs)
     warn(*_warnings(inputs, changes))
     return changes
 
 
-def install(inputs: Inputs, plan: Plan, expendable: Mapping[str, str], *, is_source: bool) -> list[Change]:
+def install(inputs: Inputs, plan: Plan, expendable: Mapping[str, str], *, is_source: bool) -> None:
     """Write and remove inputs. Of this host's edits, only ``expendable`` digests may go. Raises Failed."""
     changes = []
     if is_source:
         _require_source_unchanged(inputs)
     else:
-        changes = plan_changes(inputs, manifest.read(plan.project.name), expendable)
+        changes = plan_changes(inputs, manifest.locate(plan.project.name, plan.project.folder), expendable)
     for change in changes:
         if change.discards_edit and _digest(change.present) != expendable.get(str(change.path)):
             raise Failed(f"{change.name} was edited during the deployment; no container was changed")
+    stalemounts.mark(plan, affected_services(inputs, changes))
     apply(plan.project.name, changes)
     for key, placeholder in inputs.placeholders.items():
         if not placeholder.users.isdisjoint(plan.starting()) and not os.path.lexists(key):
             Path(key).parent.mkdir(parents=True, exist_ok=True)
             inputfiles.write(Path(key), placeholder.entry, None)
-    return changes
 
 
 def apply(project: str, changes: list[Change]) -> None:

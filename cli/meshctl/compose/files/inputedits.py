@@ -5,11 +5,12 @@ import os
 from collections.abc import Collection
 from pathlib import Path
 
-from meshctl.compose.files import inputfiles, inputmounts
+from meshctl.compose.files import inputfiles, inputmounts, manifest
 from meshctl.compose.files.inputmounts import is_within
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.manifest import Manifest
-from meshctl.compose.model.paths import PLACEHOLDER_FILES
+from meshctl.compose.model.data import refusal
+from meshctl.compose.model.paths import PLACEHOLDER_FILES, moved
 from meshctl.compose.model.plan import Plan
 
 
@@ -25,11 +26,17 @@ def find(last: Manifest, mounts: Collection[str], per_host: Collection[str]) -> 
     return found
 
 
-def left_behind(inputs: Inputs, plan: Plan, last: Manifest, *, is_leaving: bool) -> dict[str, str]:
+def left_behind(inputs: Inputs, plan: Plan, *, is_leaving: bool) -> dict[str, str]:
     """Return the edits that stay on the disk, but that no service would see any more, by their new paths."""
-    if is_leaving or last.folder not in ("", inputs.folder):
+    last = manifest.locate(plan.project.name, plan.project.folder)
+    if last.mounts and plan.before.containers(plan.me) and not os.path.exists(last.folder):
+        raise refusal(
+            f"this host's containers mount files from {last.folder}, which is gone",
+            "if the folder has been renamed, rename it back; otherwise, create it empty",
+        )
+    if is_leaving or last.folder != inputs.folder:
         found = find(last, last.mounts, inputs.per_host)
-        return {last.moved_path(path, inputs.folder): digest for path, digest in found.items()}
+        return {moved(path, last.folder, inputs.folder): digest for path, digest in found.items()}
     leaving = {each["service"] for each in plan.leaving()}
     unused = [
         source
@@ -37,7 +44,7 @@ def left_behind(inputs: Inputs, plan: Plan, last: Manifest, *, is_leaving: bool)
         if users.isdisjoint(plan.local()) and (source in last.mounts or users & leaving)
     ]
     roots = [inputmounts.resolve(Path(each), Path(inputs.folder)) for each in unused]
-    found = find(last.moved_to(inputs.folder), unused, inputs.per_host)
+    found = find(last, unused, inputs.per_host)
     return {path: digest for path, digest in found.items() if is_within(Path(path), roots)}
 
 

@@ -1,5 +1,6 @@
 """Collects a project's inputs on the origin: the files and variables that all its hosts need."""
 
+import functools
 import os
 import re
 import stat
@@ -12,7 +13,7 @@ from meshctl.compose.files import inputfiles, inputmounts, manifest, override, r
 from meshctl.compose.files.inputfiles import Entry
 from meshctl.compose.files.inputmounts import InputMount, is_within
 from meshctl.compose.model import data
-from meshctl.compose.model.paths import has_files, is_empty_file
+from meshctl.compose.model.paths import has_files, is_empty_file, moved
 from meshctl.compose.model.placement import FILE, Placement
 from meshctl.compose.model.project import Compose, Project
 from meshctl.errors import os_error_text
@@ -57,6 +58,18 @@ class Inputs(msgspec.Struct):
     def digests(self) -> dict[str, str]:
         """Return the digest of each path."""
         return {path: entry.digest for path, entry in self.files.items()}
+
+    def moved_to(self, folder: str) -> "Inputs":
+        """Return the files and the sets of paths for another folder."""
+        move = functools.partial(moved, old=self.folder, new=folder)
+        sets = ("compose_reads", "secrets", "forbidden", "mirrored", "per_host")
+        return msgspec.structs.replace(
+            self,
+            folder=folder,
+            files={move(path): entry for path, entry in self.files.items()},
+            mounts={move(path): users for path, users in self.mounts.items()},
+            **{name: {*map(move, getattr(self, name))} for name in sets},
+        )
 
     def without_contents(self) -> "Inputs":
         """Return the inputs for a host that leaves the project."""

@@ -1,12 +1,14 @@
 """The manifest, which says what the last deployment gave this host. Any other content is an edit."""
 
 import contextlib
+import functools
 import os
 from pathlib import Path
 
 import msgspec
 
 from meshctl.compose.files import inputfiles, override
+from meshctl.compose.model.paths import moved
 from meshctl.compose.model.placement import FILE
 from meshctl.setup.files import replace_atomically
 
@@ -22,7 +24,9 @@ class Manifest(msgspec.Struct):
     ancestors: list[str] = []  # the ids of the earlier revisions that this one includes
     secrets: set[str] = set()  # the paths that may be deleted only with the user's word
     mounts: set[str] = set()  # the copied mounts that this host's services use
-    fetched: dict[str, str] = {}  # the digests of other hosts' edits that `fetch` has brought here since
+    fetched: dict[
+        str, tuple[str, str]
+    ] = {}  # the host and digest of each edit that `fetch` has brought since
     inode: int = 0  # the folder's, which a rename keeps
 
     def ids(self) -> list[str]:
@@ -33,22 +37,17 @@ class Manifest(msgspec.Struct):
         """Return the digests of the files and links, without those of the folders."""
         return {path: digest for path, digest in self.digests.items() if digest != inputfiles.FOLDER_DIGEST}
 
-    def moved_path(self, path: str, folder: str) -> str:
-        """Return where a path is once the project has moved to ``folder``."""
-        if self.folder and Path(path).is_relative_to(self.folder):
-            return str(folder / Path(path).relative_to(self.folder))
-        return path
-
     def moved_to(self, folder: str) -> "Manifest":
         """Return the manifest for the same files in another folder."""
+        move = functools.partial(moved, old=self.folder, new=folder)
         return Manifest(
             self.deployment,
-            {self.moved_path(path, folder): digest for path, digest in self.digests.items()},
+            {move(path): digest for path, digest in self.digests.items()},
             folder,
             self.ancestors,
-            {self.moved_path(path, folder) for path in self.secrets},
-            {self.moved_path(path, folder) for path in self.mounts},
-            {self.moved_path(path, folder): digest for path, digest in self.fetched.items()},
+            {*map(move, self.secrets)},
+            {*map(move, self.mounts)},
+            {move(path): edit for path, edit in self.fetched.items()},
         )
 
 
@@ -70,11 +69,17 @@ def read_all() -> dict[str, Manifest]:
     return {path.stem: read(path.stem) for path in sorted(override.STATE.glob("*.inputs"))}
 
 
-def read_base(project: str, folder: Path) -> Manifest:
-    """Return the manifest on which the files in a folder are based. A second copy of the folder has none."""
+def locate(project: str, folder: Path) -> Manifest:
+    """Return a project's manifest. If its folder is gone, it is taken to have been renamed to ``folder``."""
     found = read(project)
     is_elsewhere = os.path.exists(found.folder) and os.path.realpath(found.folder) != os.path.realpath(folder)
-    return Manifest() if is_elsewhere else found.moved_to(str(folder))
+    return found if is_elsewhere else found.moved_to(str(folder))
+
+
+def read_base(project: str, folder: Path) -> Manifest:
+    """Return the manifest on which the files in a folder are based. A second copy of the folder has none."""
+    found = locate(project, folder)
+    return found if found.folder == str(folder) else Manifest()
 
 
 def write(project: str, manifest: Manifest) -> None:

@@ -8,7 +8,7 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import NamedTuple
 
-from meshctl.compose.files import inputdigests, override
+from meshctl.compose.files import inputdigests, override, stalemounts
 from meshctl.compose.model import balance, plan
 from meshctl.compose.model.balance import BalancingChanges
 from meshctl.compose.model.project import Compose, Project, inspect
@@ -53,7 +53,7 @@ def find_changes(
     """
     containers = {name: inputdigests.inspect_containers(made, name) for name in made.local()}
     digests = inputdigests.for_texts(made, texts)
-    replaced = inputdigests.replaced_folders(made)
+    replaced = stalemounts.find(made)
     hashes = _settings_hashes(made, balanced, containers)
 
     def reasons(name: str, container: Record) -> Iterator[Reason]:
@@ -65,7 +65,7 @@ def find_changes(
         if name in known:
             yield known[name]
         if name in replaced:
-            yield Reason("a mounted folder was replaced")
+            yield Reason("a mounted file or folder was replaced")
         if digests.get(name) != labels.get(inputdigests.LABEL):  # only root can read all files
             yield _have_changed("its configs, secrets or mounted files", is_uncertain=bool(os.geteuid()))
         if name in balanced and balanced[name].label != labels.get(balance.LABEL):

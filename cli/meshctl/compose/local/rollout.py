@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from meshctl.client import Client
-from meshctl.compose.files import inputdigests, override
+from meshctl.compose.files import override, stalemounts
 from meshctl.compose.local import interrupts, locations, retiring, takeover, waiting
 from meshctl.compose.local.waiting import ELSEWHERE, Waiter
 from meshctl.compose.model import balance, survey
@@ -36,7 +36,7 @@ class Rollout:
     options: UpOptions
     check_files: Callable[[], None] = lambda: None  # raises Failed if Compose must not use the files any more
     balanced: dict[str, str] = field(default_factory=dict)  # the label meshd.service, by service
-    stale: set[str] = field(
+    _stale: set[str] = field(
         default_factory=set
     )  # the services whose containers mount a replaced file or folder
     _retiring: list[Record] = field(default_factory=list)  # the containers that have yet to be removed
@@ -87,7 +87,7 @@ class Rollout:
         part = override.part(plan, labels, self.original)
         with self._with_temporary_override(part) as draft:
             draft.config()  # any error shows before a container is stopped
-        self.stale |= inputdigests.replaced_folders(plan)
+        self._stale = stalemounts.find(plan)
         locations.record_plan(self.client, plan)
         stopped = takeover.set_up_networks(self.client, self.original, plan, self.timeout)
         override.write_override_files(self.original, remembered, plan.project.name, part)
@@ -232,7 +232,7 @@ class Rollout:
                 for other, how in self._awaited_dependencies(each["service"]).items()
             )
         }
-        forced = {*names} & self.stale.union(self.options.recreate)
+        forced = {*names} & self._stale.union(self.options.recreate)
         replicas = [
             each for each in live if not self.options.no_drain and self._has_other_replicas(each["service"])
         ]

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from pathlib import PurePath
 
 PLACEHOLDER_FILES = (".gitkeep", ".gitignore", ".keep", "lost+found")  # a folder with only these has no data
 
@@ -23,6 +24,11 @@ def is_empty_file(path: object) -> bool:
 def exists(path: object) -> bool:
     """Return whether a path exists on this host, or may exist in a folder that this user cannot read."""
     return os.path.exists(str(path)) or has_files(path)
+
+
+def moved(path: str, old: str, new: str) -> str:
+    """Return where a path is once the folder ``old`` has become ``new``."""
+    return str(new / PurePath(path).relative_to(old)) if old and PurePath(path).is_relative_to(old) else path
 
 
 def modified_ms(path: object) -> int:

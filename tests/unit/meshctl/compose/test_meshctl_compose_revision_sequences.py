@@ -472,7 +472,14 @@ class User:
         if "copy it here" in hints and (host, "secrets/key") in self.cleaned:
             self.edit(host, "secrets/key")
             return words
-        choices = re.findall(r"-p shop|fetch host\d|(?:--overwrite [\w./]*\w ?)+|--overwrite \.", hints)
+        if gone := re.search(r"(host\d): this host's containers mount files from \S*/(\w+), which", output):
+            other = self.site.hosts[gone[1]]
+            self.rules.path(other, "").rename(other.disk / gone[2])
+            self.rules.folders[other] = gone[2]
+            return words
+        choices = re.findall(
+            r"(?<=add: )-p shop|fetch host\d|(?:--overwrite [\w./]*\w ?)+|--overwrite \.", hints
+        )
         if not choices:
             return None
         choice = self.rng.choice(choices).split()
@@ -542,8 +549,7 @@ def nothing(*_, **__):
 
 
 def merge_blindly(*arguments, plan=fetching._plan_merge):
-    changes, _, edits = plan(*arguments)
-    return changes, set(), edits
+    return [each._replace(deployed=each.present and each.present.digest) for each in plan(*arguments)]
 
 
 SAFEGUARDS = {
