@@ -31,8 +31,8 @@ def left_behind(inputs: Inputs, plan: Plan, *, is_leaving: bool) -> dict[str, st
     last = manifest.locate(plan.project.name, plan.project.folder)
     if last.mounts and plan.before.containers(plan.me) and not os.path.exists(last.folder):
         raise refusal(
-            f"this host's containers mount files from {last.folder}, which is gone",
-            "if the folder has been renamed, rename it back; otherwise, create it empty",
+            f"this host's containers mount the project's files, but {last.folder} is missing",
+            "if the folder has been renamed, give it that name; otherwise, create it empty",
         )
     if is_leaving or last.folder != inputs.folder:
         found = find(last, last.mounts, inputs.per_host)

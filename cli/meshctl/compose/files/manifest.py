@@ -72,7 +72,9 @@ def read_all() -> dict[str, Manifest]:
 def locate(project: str, folder: Path) -> Manifest:
     """Return a project's manifest. If its folder is gone, it is taken to have been renamed to ``folder``."""
     found = read(project)
-    is_elsewhere = os.path.exists(found.folder) and os.path.realpath(found.folder) != os.path.realpath(folder)
+    # Docker recreates a missing folder for a container's mounts, but not the placement.
+    exists = found.folder and Path(found.folder, FILE).exists()
+    is_elsewhere = exists and os.path.realpath(found.folder) != os.path.realpath(folder)
     return found if is_elsewhere else found.moved_to(str(folder))
 
 

@@ -90,6 +90,7 @@ class Rules:
     def __init__(self, site):
         self.site = site
         self.folders = dict.fromkeys(site.hosts.values(), "shop")  # in which the user works
+        self.renamed = {}  # the name that the user has last given each host's folder
         self.history = []
         self.edits = {}  # the file of each edit that the user has not given up
         self.submitted = set()  # the edits that a deployment has tried to bring to the hosts
@@ -160,6 +161,10 @@ class Rules:
 
     def _check_edits(self, origin, words, before, after, is_deployed):
         had = {host: before[host].edits(folder) for host, folder in self.folders.items()}
+        for host, folder in self.renamed.items():  # the manual's limit: only containers lead to such a folder
+            if self.folders[host] == folder != self.folders[origin] and not before[host].containers:
+                for each in had[host] - had[origin]:
+                    self.edits.pop(each, None)
         self._follow_folder(origin, before, after, is_deployed)
         has = {host: after[host].edits(folder) for host, folder in self.folders.items()}
         known = set().union(*(had[host] for host in self.reachable))
@@ -425,7 +430,7 @@ class User:
             with contextlib.suppress(FileNotFoundError):
                 self.rules.path(each, "").rename(each.disk / name)
                 self.say(each, f"mv {self.rules.folders[each]} {name}")
-                self.rules.folders[each] = name
+                self.rules.folders[each] = self.rules.renamed[each] = name
         self.up(host)
 
     def up(self, host, *options):
@@ -472,7 +477,7 @@ class User:
         if "copy it here" in hints and (host, "secrets/key") in self.cleaned:
             self.edit(host, "secrets/key")
             return words
-        if gone := re.search(r"(host\d): this host's containers mount files from \S*/(\w+), which", output):
+        if gone := re.search(r"(host\d): this host's containers mount .* \S*/(\w+) is missing", output):
             other = self.site.hosts[gone[1]]
             self.rules.path(other, "").rename(other.disk / gone[2])
             self.rules.folders[other] = gone[2]
