@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import os
 from typing import Any
 
 import click
@@ -23,16 +24,24 @@ from meshctl.errors import WrongUsage
 from meshctl.group import SuggestingGroup, combine_options, repeatable_option
 from meshctl.listing import Record
 from meshctl.output import Invocation
-from meshctl.params import DURATION, WORD
+from meshctl.params import DURATION, WORD, ParsedParamType
 from meshctl.report import note
 
-LOCK_S = 300.0  # how long `down` waits for a deployment
+LOCK_S = 300.0  # how long `down` and `fetch` wait for a deployment
+
+
+def _parse_path(value: str) -> str:
+    if not value:  # as from an unset variable; it would mean the whole project
+        raise ValueError("the path is empty")
+    return os.path.normpath(value)
+
+
 ALL_HOSTS = click.option(
     "--all", "all_hosts", is_flag=True, help="Do this on all of the project's hosts, over ssh."
 )
 OVERWRITE = repeatable_option(
     "--overwrite",
-    type=click.Path(readable=False),
+    type=ParsedParamType("path", _parse_path),
     metavar="PATH",
     text="Confirm that edits to a file, or below a folder, are replaced or deleted.",
 )
@@ -159,7 +168,7 @@ def _up_on_this_host(
     override.check_loader_is_used(command)
     project = command.read()
     checks.check_options(project, options)
-    classes = inputmounts.classify(project, placed)
+    classes = {} if os.geteuid() else inputmounts.classify(project, placed)  # that reads the files
     if dry_run:
         made = checks.make_plan(client, me, project, placed, options)
         renames.check(command, project, options, selection.name)

@@ -37,6 +37,10 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
         values = {name: project.services[name].get("deploy", {}).get(key) for name in project.enabled}
         if names := [name for name, value in values.items() if value and value not in DEFAULTS]:
             yield f"deploy.{key} of {format_names(names)} is ignored: {instead}"
+    revisions = {host: each.number for host, each in plan.before.revisions().items()}
+    latest = max(revisions, key=revisions.__getitem__, default=plan.me)
+    if plan.me in revisions and revisions[plan.me] < revisions[latest] and not plan.all_hosts:
+        yield f"this host lacks revision {revisions[latest]}; to get it, run: meshctl compose fetch {latest}"
     older = [
         host for host, each in plan.before.hosts.items() if not each["error"] and not each["guards_data"]
     ]

@@ -157,7 +157,7 @@ class Deployment:
             for job in sorted(jobs):  # an interrupted deployment may have left one running
                 each.call(readiness.wait_for_job, job, True)
         staying = [each for each in self._all if self._role(each) is not Role.LEAVING]
-        self.revisions.begin([each.name for each in staying], digests)
+        self.revisions.begin(digests)
         self._install_inputs(group.origin)  # first, because it refuses files that were just edited
         on_each({*staying} - {group.origin}, self._install_inputs)
         for takes_over in (True, False):  # Docker's old networks may have the subnets of the new ones

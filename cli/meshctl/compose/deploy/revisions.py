@@ -182,7 +182,7 @@ class Revisions:
             recorded=latest.content.images, is_binding=not latest.is_complete, behind=behind
         )
 
-    def begin(self, holders: list[str], images: Digests) -> None:
+    def begin(self, images: Digests) -> None:
         """Make the new revision. A deployment that changes nothing continues the latest."""
         group = self._group
         source = group.source
@@ -198,16 +198,20 @@ class Revisions:
             images,
         )
         kept = self._history
-        if kept and kept[-1].content == content and kept[-1].number == self.number:
-            kept[-1].hosts = sorted({*kept[-1].hosts, *holders})
-        else:
+        if not (kept and kept[-1].content == content and kept[-1].number == self.number):
             for each in kept:
                 if self._restored:
                     each.is_undone |= each.number > self._restored.target.number
             self.number += 1
             now_ms = time.time_ns() // 1_000_000
             new = Revision(
-                project.name, self.number, secrets.token_hex(8), group.origin.name, now_ms, holders, content
+                project.name,
+                self.number,
+                secrets.token_hex(8),
+                group.origin.name,
+                now_ms,
+                sorted(group.placement.all_hosts()),
+                content,
             )
             self._history = revision.extend(kept, new)
 
@@ -279,7 +283,7 @@ def load_revision(
         listed = ", ".join(f"{each.number}{'' if each.is_complete else ' (failed)'}" for each in kept)
         raise refusal(f"{project} has {what}", f"the kept revisions are: {listed}")
     if not (snapshot := Snapshot.decode(history.read_snapshot(project, target.id))):
-        others = format_names({*target.hosts} - {session.me})
+        others = format_names({*target.hosts, target.origin} - {session.me})
         hint = (
             f"run the command on a host that has had it: {others}" if others else "restore the files yourself"
         )

@@ -55,7 +55,7 @@ def replaced_folders(plan: Plan) -> set[str]:
     return {
         service
         for mount in _copied_mounts(plan)
-        if mount.path.is_dir()
+        if os.path.isdir(mount.path)
         for service in mount.store.users.intersection(plan.local())
         if any(
             each["State"]["Running"] and _is_replaced(each, mount)

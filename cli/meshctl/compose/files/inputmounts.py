@@ -56,14 +56,14 @@ def find(project: Project, placement: Placement) -> Iterator[InputMount]:
     ]
     for store in stores:
         path = Path(str(store.path))
-        if store.kind == "volume" or store in written or is_within(path, per_host) or path.is_socket():
+        if store.kind == "volume" or store in written or is_within(path, per_host) or _is_socket(path):
             continue
         real = resolve(path, project.folder)
         is_declared = path in copies
         others = [each for each in written if not (is_declared and each.path in per_host)]
         contents: list[Path] = []
         obstacle = _location_obstacle(store, real, project.folder, others, is_declared=is_declared)
-        if not obstacle and real.exists():
+        if not obstacle and os.path.exists(real):
             contents, obstacle = _list_configuration(real, per_host, is_declared=is_declared)
         yield InputMount(path, store, contents, obstacle, is_declared)
 
@@ -89,7 +89,7 @@ def classify(project: Project, placement: Placement) -> dict[str, str]:
             is_named = is_within(path, per_host) or not {store.name, store.source}.isdisjoint(
                 placement.per_host
             )
-            is_own = is_named or data.HOST_PATH.fullmatch(str(path)) or path.is_socket()
+            is_own = is_named or data.HOST_PATH.fullmatch(str(path)) or _is_socket(path)
             found[store.name] = OWN if is_own else DATA
     return found
 
@@ -125,6 +125,10 @@ def walk(path: Path, skipped: Collection[Path | str]) -> Iterator[Path]:
                 yield from walk(child, skipped)
 
 
+def _is_socket(path: Path) -> bool:
+    return os.path.exists(path) and path.is_socket()  # a dry run may lack the right to look
+
+
 def _is_config_file(store: DataMount) -> bool:
     return all(map(data.CONFIG_FILE.fullmatch, store.written_at)) and os.path.isfile(str(store.path))
 
@@ -134,14 +138,14 @@ def _location_obstacle(
 ) -> str:
     if real == folder:
         return "it is the project's whole folder"
-    if not real.is_relative_to(folder) and (store.kind == "folder" or real.is_dir()):
+    if not real.is_relative_to(folder) and (store.kind == "folder" or os.path.isdir(real)):
         return "it is outside the project's folder"
     for other in written:
         path = resolve(Path(str(other.path)), folder)
         if path.is_relative_to(real) or real.is_relative_to(path):
             return f"a service may write to {other.name}"
     for _, target in sorted(store.mounted):
-        if real.is_dir() and Path(target).name in DATA_FOLDERS and not is_declared:
+        if os.path.isdir(real) and Path(target).name in DATA_FOLDERS and not is_declared:
             return f"a folder at {target} usually has data"
     return ""
 

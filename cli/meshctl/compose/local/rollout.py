@@ -102,7 +102,8 @@ class Rollout:
         """Like ``prepare``, for a host that only removes containers, and keeps its former files."""
         plan = self.plan
         locations.record_plan(self.client, plan)
-        override.write_part(self.original, remembered, plan.project.name, override.part(plan, {}))
+        if override.host_override_path(plan.project.name).exists():
+            override.write_part(self.original, remembered, plan.project.name, override.part(plan, {}))
         self._retiring = plan.retiring()
 
     def create(self, services: Collection[str]) -> None:

@@ -31,7 +31,7 @@ class Revision(msgspec.Struct):
     id: str  # random, because hosts that are cut off from each other may use the same number
     origin: str
     time_ms: int
-    hosts: list[str]
+    hosts: list[str]  # those of the placement
     content: Content
     is_complete: bool = False
     is_undone: bool = False  # whether a rollback has gone back past it

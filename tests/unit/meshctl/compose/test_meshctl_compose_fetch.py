@@ -124,6 +124,17 @@ def test_the_edits_of_two_hosts_do_not_replace_each_other(shop):
     assert "changed on both hosts" in shop.run("host1", "fetch host3", 1)
 
 
+def test_work_in_progress_on_an_unplaced_host_neither_blocks_a_colleague_nor_undoes_the_result(shop):
+    shop.write("host1", {"certs/README": "a draft"})
+    shop.write("host2", {".env": "PASSWORD=2\n"})
+    shop.run("host2", "up --all")
+    assert "this host lacks revision 2" in shop.run("host1", "up")
+    assert "lacks revision 2" in shop.run("host1", "up --all", 1)
+    shop.run("host1", "fetch host2")
+    shop.run("host1", "up --all")
+    assert (shop.path("host2", "certs/README").read_text(), shop.password()) == ("a draft", "2")
+
+
 def test_a_rollback_skips_undone_revisions_unless_one_is_named(shop):
     for password in "23":
         shop.deploy_password(password)
