@@ -131,7 +131,7 @@ def test_an_ordinary_user_takes_over_a_project_and_moves_its_replicas(first, fol
     before = snapshot(folders)
     plan = first(as_deploy(f"{UP} --dry-run"))
     assert re.search(
-        r"(?s)host2: copy \.env.*host1: start db.*host1: run the job migrate.*host2: start api", plan
+        r"(?s)host2: copy \.env.*host1: recreate db.*host1: run the job migrate.*host2: start api", plan
     )
     assert snapshot(folders) == before
 
@@ -412,7 +412,7 @@ def test_a_project_of_the_last_release_is_adopted_and_can_return_to_it(lab, firs
             yield
 
     with released(folders):
-        first(UP)
+        first(f"/usr/local/bin/{UP}")
     running = [each.containers() for each in folders]
     with released([second]):
         assert re.search("host2 is incompatible.* protocol 1, not 2", first.refuses(UP))
@@ -420,7 +420,7 @@ def test_a_project_of_the_last_release_is_adopted_and_can_return_to_it(lab, firs
     assert [each.containers() for each in folders] == running
 
     with released(folders):
-        second(f"echo VERSION=2 >.env; {UP}")
+        second(f"echo VERSION=2 >.env; /usr/local/bin/{UP}")
     running = [each.containers() for each in folders]
     assert "is at revision 2" in first(UP)
     assert [each.containers() for each in folders] == running

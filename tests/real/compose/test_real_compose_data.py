@@ -162,13 +162,13 @@ def test_a_database_starts_empty_only_after_the_printed_confirmation(folders, mo
 def test_files_that_were_left_on_the_first_host_are_named(folders):
     first, second, _ = folders
     write(folders, "compose.yaml", SHOP.replace('"db:/data"', "./rows:/data, ./init.sh:/init.sh"))
-    first("touch init.sh && docker compose up -d && sleep 1 && docker compose down")
+    first("echo true >init.sh && docker compose up -d && sleep 1 && docker compose down")
     place(folders, db="host2")
 
     assert "host1 has files in ./rows" in second.refuses(UP)
     write([second], "rows/rows", "real\n")
     assert "host1 has files in ./init.sh" in second.refuses(f"{UP} --copied ./rows")
-    second(f"touch init.sh && {UP} --copied ./rows")
+    second(f"echo true >init.sh && {UP} --copied ./rows")
     first(UP)
     assert answers(first) == {"real"}
 
