@@ -91,8 +91,10 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
             f"the replicas of {format_names(differing)} differ; "
             "run meshctl compose up --all on the host that has the right files and images"
         )
-    for line in describe_revision(now):
-        note(line)
+    given = click.get_current_context().params
+    if not (given["template"] or given["quiet"] or invocation.output == "json"):  # scripts use the column
+        for line in describe_revision(now):
+            note(line)
     return sorted(found, key=lambda each: (each["service"], each["host"], each["name"]))
 
 
