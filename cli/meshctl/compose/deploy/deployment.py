@@ -179,8 +179,7 @@ class Deployment:
         copies = self._plans[host.name].copies
         for line in copies if len(copies) <= COPIES_SHOWN else [f"update {len(copies)} files"]:
             host.show(line)
-        host.call(steps.install_inputs, self._plans[host.name].edits, self._role(host))
-        self.revisions.save_on(host)
+        self.revisions.install(host, self._plans[host.name].edits, is_source=self._role(host) is Role.SOURCE)
         host.call(steps.verify_inputs)
 
     def _take_step(self, step: Step, host: Connection) -> None:

@@ -12,10 +12,11 @@ import msgspec
 
 from meshctl.compose.deploy import conflicts
 from meshctl.compose.deploy.imageplan import Request
-from meshctl.compose.files import history, inputfiles, manifest
+from meshctl.compose.files import history, inputcopies, inputfiles, manifest
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.manifest import Manifest
 from meshctl.compose.files.selection import Selection
+from meshctl.compose.local import interrupts
 from meshctl.compose.model import placement, revision
 from meshctl.compose.model.data import refusal
 from meshctl.compose.model.placement import format_names
@@ -215,9 +216,9 @@ class Revisions:
             )
             self._history = revision.extend(kept, new)
 
-    def save_on(self, host: Connection) -> None:
-        """Record the revision on a host that has installed its files."""
-        host.call(save_revision, self._history, self._ancestors, self._group.source)
+    def install(self, host: Connection, expendable: dict[str, str], *, is_source: bool) -> None:
+        """Give a host the revision and its files. Of its edits, only the ``expendable`` ones are replaced."""
+        host.call(install_revision, self._history, self._ancestors, self._group.source, expendable, is_source)
         self._holders.append(host)
 
     def record_jobs(self, jobs: set[str]) -> None:
@@ -341,17 +342,26 @@ def read_base(session: Session) -> Base:
 
 
 @operation
-def save_revision(session: Session, kept: History, ancestors: list[str], source: Source) -> None:
-    """Record that this host has the files of the last of these revisions."""
+def install_revision(
+    session: Session,
+    kept: History,
+    ancestors: list[str],
+    source: Source,
+    expendable: dict[str, str],
+    is_source: bool,
+) -> None:
+    """Write the files of the last of these revisions, and record that this host has them."""
     name = session.project.name
     inputs = session.inputs
     current = kept[-1]
     used = {path for path, users in inputs.mounts.items() if not users.isdisjoint(session.plan.local())}
-    history.write_snapshot(name, current.id, Snapshot(source, inputs).encode())
-    history.write(name, kept)
-    manifest.write(
-        name, Manifest(current.id, inputs.digests(), inputs.folder, ancestors, inputs.secrets, used)
-    )
+    with interrupts.deferred():  # files that the manifest lacks would count as edits
+        inputcopies.install(inputs, session.plan, expendable, is_source=is_source)
+        history.write_snapshot(name, current.id, Snapshot(source, inputs).encode())
+        history.write(name, kept)
+        manifest.write(
+            name, Manifest(current.id, inputs.digests(), inputs.folder, ancestors, inputs.secrets, used)
+        )
     history.prune(name, kept)
 
 

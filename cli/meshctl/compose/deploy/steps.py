@@ -121,12 +121,6 @@ def _check_compose_knows_the_keys(session: Session) -> None:
 
 
 @operation
-def install_inputs(session: Session, expendable: dict[str, str], role: Role) -> None:
-    """Write the project's files. Of this host's edits, only the ``expendable`` ones may be replaced."""
-    inputcopies.install(session.inputs, session.plan, expendable, is_source=role is Role.SOURCE)
-
-
-@operation
 def verify_inputs(session: Session) -> None:
     """Verify that Compose reads this host's files as it did on the origin."""
     for name, config in (session.command.config().get("services") or {}).items():
