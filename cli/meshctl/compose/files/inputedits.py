@@ -29,10 +29,10 @@ def find(last: Manifest, mounts: Collection[str], per_host: Collection[str]) -> 
 def left_behind(inputs: Inputs, plan: Plan, *, is_leaving: bool) -> dict[str, str]:
     """Return the edits that stay on the disk, but that no service would see any more, by their new paths."""
     last = manifest.locate(plan.project.name, plan.project.folder)
-    if last.mounts and plan.before.containers(plan.me) and not os.path.exists(last.folder):
+    if last.mounts and plan.before.containers(plan.me) and _has_vanished(last):
         raise refusal(
             f"this host's containers mount the project's files, but {last.folder} is missing",
-            "if the folder has been renamed, give it that name; otherwise, create it empty",
+            "if the folder has been renamed, give it that name; otherwise, make it an empty folder",
         )
     if is_leaving or last.folder != inputs.folder:
         found = find(last, last.mounts, inputs.per_host)
@@ -46,6 +46,13 @@ def left_behind(inputs: Inputs, plan: Plan, *, is_leaving: bool) -> dict[str, st
     roots = [inputmounts.resolve(Path(each), Path(inputs.folder)) for each in unused]
     found = find(last, unused, inputs.per_host)
     return {path: digest for path, digest in found.items() if is_within(Path(path), roots)}
+
+
+def _has_vanished(last: Manifest) -> bool:
+    """Return whether the folder is missing, or has only the mount points that Docker recreates at a boot."""
+    if not os.path.isdir(last.folder):
+        return True
+    return bool(os.listdir(last.folder)) and not any(map(os.path.isfile, last.files()))
 
 
 def list_files(root: str, per_host: Collection[str]) -> set[str]:

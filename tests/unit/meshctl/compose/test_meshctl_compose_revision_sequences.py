@@ -11,6 +11,7 @@ import json
 import os
 import random
 import re
+import shutil
 import tomllib
 from pathlib import Path
 from typing import NamedTuple
@@ -479,6 +480,7 @@ class User:
             return words
         if gone := re.search(r"(host\d): this host's containers mount .* \S*/(\w+) is missing", output):
             other = self.site.hosts[gone[1]]
+            shutil.rmtree(other.disk / gone[2], ignore_errors=True)
             self.rules.path(other, "").rename(other.disk / gone[2])
             self.rules.folders[other] = gone[2]
             return words
