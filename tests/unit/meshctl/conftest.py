@@ -148,7 +148,8 @@ class Programs:
         self.called: list[str] = []
         self.timeouts: list[float | None] = []
 
-    def __call__(self, command, *, capture_output=False, text=False, check=False, timeout=None, **_):
+    def __call__(self, command, *, capture_output=False, text=False, check=False, timeout=None, **more):
+        text = text or "encoding" in more
         line = " ".join(command)
         self.called.append(line)
         self.timeouts.append(timeout)
