@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from meshctl.compose.files import inputmounts
-from meshctl.compose.files.inputedits import display_name
+from meshctl.compose.files.inputedits import Edits, display_name
 from meshctl.compose.files.inputmounts import is_within
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.manifest import Manifest
@@ -50,7 +50,7 @@ def missed_paths(inputs: Inputs, base: Manifest, other: Manifest) -> set[str]:
 
 def check_edits(
     inputs: Inputs,
-    edits: Mapping[str, Mapping[str, str]],
+    edits: Mapping[str, Edits],
     seen: Collection[tuple[str, str]],
     overwrite: Collection[str],
     fetch: str = "",
@@ -63,7 +63,7 @@ def check_edits(
     found = {
         host: names
         for host, own in edits.items()
-        if (names := unconfirmed((path for path, _ in own.items() - harmless), inputs.folder, overwrite))
+        if (names := unconfirmed({path for path, _ in own - harmless}, inputs.folder, overwrite))
     }
     if not found:
         return

@@ -13,6 +13,7 @@ import msgspec
 from meshctl.compose.deploy import conflicts
 from meshctl.compose.deploy.imageplan import Request
 from meshctl.compose.files import history, inputcopies, inputfiles, manifest
+from meshctl.compose.files.inputedits import Edits
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.manifest import Manifest
 from meshctl.compose.files.selection import Selection
@@ -155,7 +156,7 @@ class Revisions:
             self.number = summary.number
             self._ancestors.append(summary.id)
 
-    def check_edits(self, edits: Mapping[str, Mapping[str, str]]) -> None:
+    def check_edits(self, edits: Mapping[str, Edits]) -> None:
         """Raise Failed if one of the hosts' edits would be lost without the user's word."""
         fetched = {} if self._restored else self._base.manifest.fetched
         seen = {*self._base.seen, *((path, digest) for path, (_, digest) in fetched.items())}
@@ -216,7 +217,7 @@ class Revisions:
             )
             self._history = revision.extend(kept, new)
 
-    def install(self, host: Connection, expendable: dict[str, str], *, is_source: bool) -> None:
+    def install(self, host: Connection, expendable: Edits, *, is_source: bool) -> None:
         """Give a host the revision and its files. Of its edits, only the ``expendable`` ones are replaced."""
         host.call(install_revision, self._history, self._ancestors, self._group.source, expendable, is_source)
         self._holders.append(host)
@@ -347,7 +348,7 @@ def install_revision(
     kept: History,
     ancestors: list[str],
     source: Source,
-    expendable: dict[str, str],
+    expendable: Edits,
     is_source: bool,
 ) -> None:
     """Write the files of the last of these revisions, and record that this host has them."""

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from meshctl import dockercli
 from meshctl.compose.checks import checks, renames
 from meshctl.compose.files import inputcopies, inputedits, inputs, override
+from meshctl.compose.files.inputedits import Edits
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.local import dryrun, lock, teardown
 from meshctl.compose.local.rollout import Rollout
@@ -36,7 +37,7 @@ class HostPlan(NamedTuple):
     takes_over: bool  # whether it must stop its containers to replace Docker's networks
     balanced: list[str]  # the services that will be load-balanced
     labels: dict[str, str]  # the generated labels of those
-    edits: dict[str, str]  # the digests of the edits that would be replaced or left behind, by path
+    edits: Edits  # those that would be replaced or left behind
     reconfigured: set[str]  # the services whose mounted files change
     # Descriptions for the user:
     copies: list[str]
@@ -86,15 +87,17 @@ def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Rol
         client, session.command, plan, options, lambda: inputcopies.require_unchanged(incoming)
     )
     removals = [*dryrun.describe_removals(plan)]
-    edits = {}
+    edits: Edits = set()
     if role is not Role.SOURCE:
-        edits = inputedits.left_behind(incoming, plan, is_leaving=role is Role.LEAVING)
+        edits.update(inputedits.left_behind(incoming, plan, is_leaving=role is Role.LEAVING).items())
     if role is Role.LEAVING:
         return HostPlan([], False, [], {}, edits, set(), [], [], removals)
     if role is Role.COPY:
         _check_compose_knows_the_keys(session)
     changes = inputcopies.check(incoming, plan, is_source=role is Role.SOURCE)
-    edits |= {str(each.path): each.present.digest for each in changes if each.present and each.discards_edit}
+    edits |= {
+        (str(each.path), each.present.digest) for each in changes if each.present and each.discards_edit
+    }
     return HostPlan(
         plan.starting(),
         any(each.outdated for each in plan.networks.values()),

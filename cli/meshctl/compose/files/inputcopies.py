@@ -5,7 +5,7 @@ import os
 import shlex
 import stat
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -72,15 +72,17 @@ def check(inputs: Inputs, plan: Plan, *, is_source: bool) -> list[Change]:
     return changes
 
 
-def install(inputs: Inputs, plan: Plan, expendable: Mapping[str, str], *, is_source: bool) -> None:
+def install(inputs: Inputs, plan: Plan, expendable: inputedits.Edits, *, is_source: bool) -> None:
     """Write and remove inputs. Of this host's edits, only ``expendable`` digests may go. Raises Failed."""
     changes = []
     if is_source:
         _require_source_unchanged(inputs)
     else:
-        changes = plan_changes(inputs, manifest.locate(plan.project.name, plan.project.folder), expendable)
+        changes = plan_changes(
+            inputs, manifest.locate(plan.project.name, plan.project.folder), dict(expendable)
+        )
     for change in changes:
-        if change.discards_edit and _digest(change.present) != expendable.get(str(change.path)):
+        if change.discards_edit and (str(change.path), _digest(change.present)) not in expendable:
             raise Failed(f"{change.name} was edited during the deployment; no container was changed")
     stalemounts.mark(plan, affected_services(inputs, changes))
     apply(plan.project.name, changes)

@@ -13,6 +13,8 @@ from meshctl.compose.model.data import refusal
 from meshctl.compose.model.paths import PLACEHOLDER_FILES, moved
 from meshctl.compose.model.plan import Plan
 
+Edits = set[tuple[str, str]]  # paths and digests; a host with two folders may have two versions of a file
+
 
 def find(last: Manifest, mounts: Collection[str], per_host: Collection[str]) -> dict[str, str]:
     """Return the digests of the edited inputs, and of the files that were added to these mounts."""
@@ -32,7 +34,8 @@ def left_behind(inputs: Inputs, plan: Plan, *, is_leaving: bool) -> dict[str, st
     if last.mounts and plan.before.containers(plan.me) and _has_vanished(last):
         raise refusal(
             f"this host's containers mount the project's files, but {last.folder} is missing",
-            "if the folder has been renamed, give it that name; otherwise, make it an empty folder",
+            "if the folder has been renamed, give it that name, and restart the containers",
+            "otherwise, make it an empty folder",
         )
     if is_leaving or last.folder != inputs.folder:
         found = find(last, last.mounts, inputs.per_host)

@@ -89,7 +89,7 @@ class Hosts:
             self.on(host)
             changes = inputcopies.check(found, self.plan(), is_source=host == origin)
             lines += (str(each) for each in changes if each.changes_files)
-            edits[host] = {str(each.path): each.present.digest for each in changes if each.discards_edit}
+            edits[host] = {(str(each.path), each.present.digest) for each in changes if each.discards_edit}
         conflicts.check_edits(found, edits, (), overwrite)
         for host in ("host1", "host2"):
             self.on(host)
@@ -155,7 +155,7 @@ def test_a_private_mounted_file_keeps_its_uid_and_other_files_their_users_name(h
         found.files[str(hosts.folder / name)].uid = 4321
         found.files[str(hosts.folder / name)].user = user
     hosts.on("host2")
-    inputcopies.install(found, hosts.plan(), {}, is_source=False)
+    inputcopies.install(found, hosts.plan(), set(), is_source=False)
     assert [(hosts.folder / name).stat().st_uid for name in users] == [4321, 65534, 0]
 
 
@@ -394,7 +394,7 @@ def test_an_edit_during_the_deployment_stops_it_and_stays(hosts, edit):
     waiting = hosts.collect()
     hosts.write("host1", edit)
     with pytest.raises(Failed, match="edited during"):
-        inputcopies.install(waiting, hosts.plan(), {}, is_source=True)
+        inputcopies.install(waiting, hosts.plan(), set(), is_source=True)
     with pytest.raises(Failed, match="edited during"):
         inputcopies.require_unchanged(waiting)
     assert hosts.files("host1").items() >= edit.items()

@@ -180,6 +180,8 @@ class Rules:
         has_begun = is_deployed or before[origin].disk != after[origin].disk
         if has_begun and words[0] != "fetch":
             dropped |= known - (in_effect if is_deployed else has[origin])
+        if is_deployed:
+            dropped |= self.deployed - in_effect  # only a host that is down may still have them
         for each in confirmed & dropped:
             self.edits.pop(each, None)
         lost = self.edits.keys() & known - set().union(*has.values())
@@ -483,6 +485,7 @@ class User:
             shutil.rmtree(other.disk / gone[2], ignore_errors=True)
             self.rules.path(other, "").rename(other.disk / gone[2])
             self.rules.folders[other] = gone[2]
+            self.site.restart_containers(other)
             return words
         choices = re.findall(
             r"(?<=add: )-p shop|fetch host\d|(?:--overwrite [\w./]*\w ?)+|--overwrite \.", hints
