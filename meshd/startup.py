@@ -302,6 +302,18 @@ def report_lost_or_cloned_state(cluster: Cluster, adoption: AdoptionState, host:
         )
 
 
+async def end_first_start(cluster: Cluster) -> None:
+    """After a reboot, store the doubts that ``report_lost_or_cloned_state`` has raised. Raises Unavailable.
+
+    Until they are on disk, each start counts as the first since the reboot.
+    """
+    copy = RunDirStateCopy(Path(cluster.settings.host.run_dir), cluster.me)
+    if copy.is_first_start():
+        cluster.gossip.pump()
+        await cluster.writer.on_disk()
+        copy.end_first_start()
+
+
 def load_keyring(path: Path, state_dir: Path) -> keys.Keyring:
     """Return the keyring stored in ``state_dir``. At the first start, copy the file ``path`` there."""
     live = state_dir / "keyring"

@@ -296,6 +296,22 @@ async def test_containers_that_no_record_explains_are_told_of_when_they_are_cut_
         assert ("mhdeadbeef" in cluster.alarms.get("cut-off", "")) == alarmed
 
 
+async def test_start_after_a_reboot_suspects_a_restore_until_its_doubts_are_on_disk(server):
+    async def awaited(*, completes):
+        async with server.started() as cluster, trio.open_nursery() as nursery:
+            if completes:
+                nursery.start_soon(cluster.disk.run, cluster.store.everything)
+                await startup.end_first_start(cluster)
+                nursery.cancel_scope.cancel()
+            return server.host.journal.had_copy, [each.id for each in cluster.node.freshness.waiting_for(0)]
+
+    server.load((Kind.MEMBER, member(HERE)), (Kind.MEMBER, member(THERE), PEER))
+    shutil.rmtree(server.folder / "run")
+    assert await awaited(completes=False) == (False, [PEER])
+    assert await awaited(completes=True) == (False, [PEER])
+    assert await awaited(completes=False) == (True, [PEER])
+
+
 async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock):
     async with server.started() as cluster:
         journal = server.host.journal

@@ -28,6 +28,8 @@ from meshd.system.storage.journalfiles import Entry, LaterFormatError, read_jour
 log = structlog.get_logger()
 
 FILES = ("snapshot", "journal")
+# This file exists until a daemon has completed its start in this boot. A start that fails leaves a copy too.
+FIRST_START = "first-start"
 CHUNK_BYTES = 1 << 20
 
 
@@ -113,13 +115,25 @@ class RunDirStateCopy:
         ) == _digest_and_local_records(kept)
         return "" if current else "it is older than the last state written"
 
+    def is_first_start(self) -> bool:
+        """Return whether no daemon has called ``end_first_start`` since the copy was lost, as in a reboot."""
+        return not (self.folder / "journal").exists() or (self.folder / FIRST_START).exists()
+
+    def end_first_start(self) -> None:
+        """Record that later starts in this boot need not suspect a restored disk."""
+        with contextlib.suppress(OSError):
+            (self.folder / FIRST_START).unlink()
+
     def begin(self, state_dir: Path) -> None:
         """Update the copy in run_dir from ``state_dir``, and open the copied journal for appending."""
         with self._disable_on_error():
+            is_first_start = self.is_first_start()
             if not self._is_prefix_of(state_dir):
                 shutil.rmtree(self._root, ignore_errors=True)  # also removes the copy of an earlier identity
                 self.folder.mkdir(mode=0o700, parents=True)
                 self._copy_file("snapshot", state_dir)
+            if is_first_start:
+                (self.folder / FIRST_START).touch(mode=0o600)
             for name in ("identity", "keyring", "journal"):
                 self._copy_file(name, state_dir)
 

@@ -47,7 +47,7 @@ class Journal:
         self.found = False
         """Whether ``load`` found a journal or a snapshot, even an empty one."""
         self.had_copy = False
-        """Whether ``load`` found the journal's copy in run_dir.
+        """Whether ``load`` found the journal's copy in run_dir, from a daemon that got through its start.
 
         Without that copy, meshd cannot tell whether the state on disk is outdated.
         """
@@ -79,7 +79,7 @@ class Journal:
         """If the journal or snapshot on disk has lost data, replace both with their copies from run_dir."""
         if self._copy is None:
             return
-        self.had_copy = (self._copy.folder / "journal").exists()
+        self.had_copy = not self._copy.is_first_start()
         try:
             self.restored = self._copy.describe_loss(self.directory)
         except LaterFormatError as error:
