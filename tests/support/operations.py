@@ -1,5 +1,6 @@
 """Operations on a host in memory (world.py), called with the objects of that host's features."""
 
+from meshd.features.hosts import leave
 from meshd.features.networks import ensure, update
 from meshd.features.services import drain
 
@@ -15,3 +16,9 @@ async def update_network(host, network, wanted):
 async def set_draining(host, endpoint, *, draining):
     propagation, data_plane = host.features.endpoints.propagation, host.features.services.data_plane
     return await drain.set_draining(host, propagation, data_plane, endpoint, draining=draining)
+
+
+async def hand_over(host):
+    return await leave.transfer_address_blocks(
+        host, host.features.networks.grant_requests, host.features.hosts.heirs
+    )

@@ -97,7 +97,7 @@ def leave(invocation: Invocation, yes: bool) -> None:
     try:
         cutoff.confirm_disconnect(invocation, None, yes=yes)
         with progress("leaving the cluster"):
-            _, found = invocation.client.post("leave")
+            _, found = invocation.client.for_all_hosts().post("leave")
             if invocation.socket == UNITS_SOCKET:
                 # Wait for the daemon to exit, so that an immediate `meshctl join` cannot reach it.
                 systemd.wait_for_exit_after_leave()

@@ -13,6 +13,7 @@ from meshd.features.hosts import (
     admission_checks,
     duplicate_id,
     health,
+    heirs,
     invitations,
     joincheck,
     leave,
@@ -88,6 +89,7 @@ class HostsFeature(Feature):
         self.own_record = OwnRecordPublisher(cluster)
         self.own_address = OwnAddressWatch(cluster, self.seeds, self.offload, self.own_record, cluster.bound)
         self.ring_file = KeyringFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
+        self.heirs = heirs.Heirs(cluster)
         self.expiry = FailedHostExpiry(cluster)
         self.narrow_paths = PathMtuAdjuster(cluster, served)
 
@@ -230,6 +232,7 @@ class HostsFeature(Feature):
             queries=[
                 invitations.LIST.make_handler(partial(invitations.list_local_tokens, cluster)),
                 invitations.REVOKE.make_handler(partial(invitations.revoke_local_token, cluster)),
+                heirs.QUERY.make_handler(self.heirs.answer),
                 paths.QUERY.make_handler(partial(paths.own_measurements, cluster, self.prober)),
                 NARROWEST.make_handler(partial(smallest_path_mtu, cluster)),
             ],

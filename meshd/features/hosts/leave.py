@@ -5,11 +5,13 @@ host (forget.py, expel.py), its successors take the blocks instead (succession.p
 """
 
 import time
+from collections.abc import Collection, Sequence
 
 import msgspec
 import structlog
 import trio
 
+from meshd import shell
 from meshd.config import LEAVE_ASK_S
 from meshd.core.node.dismissal import FORGOTTEN
 from meshd.core.state.addresses.grants import grant_to_record
@@ -31,6 +33,7 @@ from meshd.features.hosts.block_transfers import (
     grant_network_ids,
     write_root_grants,
 )
+from meshd.features.hosts.heirs import Heirs
 from meshd.features.networks import peer_waits
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.networks import eligible_block_owners
@@ -48,7 +51,7 @@ LEAVE_REST_S = 30.0
 LEAVE_REST_STEP_S = 0.02
 # How long `meshctl leave` waits for other hosts to confirm that they have received its address blocks.
 LEAVE_CONFIRM_S = 5.0
-LEAVE_SYNC_S = 3.0  # time limit for the last sync of a leaving host
+LEAVE_SYNC_S = 3.0  # time limit for each of a leaving host's two syncs
 FORGOTTEN_LINGER_S = 30.0  # time limit for a forgotten host to remove its kernel objects before it stops
 
 
@@ -57,16 +60,17 @@ class Farewell(msgspec.Struct, frozen=True, omit_defaults=True):
 
     handed_on: list[Handed]
     unconfirmed: list[str]
-    warnings: list[str] = []  # the LAN addresses that have not moved
+    warnings: list[str] = []  # about address blocks and LAN addresses that have not moved
 
 
-async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
+async def leave(cluster: Cluster, endpoint_ctx: EndpointContext, heirs: Heirs) -> Farewell:
     """Release this host's endpoints, transfer its addresses, leave the cluster and stop the daemon.
 
     Raises Unavailable if the disk fails or an attach does not finish.
     """
     async with cluster.locks.network_create_lock:
         cluster.alarms.suspend_allocation("this host is leaving the cluster")
+        heirs.leaving = True
         try:
             await _wait_for_attaches(cluster.locks)
             stop_adoption(cluster, endpoint_ctx.adoption)
@@ -74,8 +78,11 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
             # A restored host learns of its later endpoints from its peers, and has no attachments for them.
             for endpoint in endpoints_without_attachment(cluster):
                 await detach(endpoint_ctx, endpoint)
-            farewell = await transfer_address_blocks(cluster, endpoint_ctx.address_ctx.grant_requests)
+            await heirs.wait_for_expected_blocks()
+            await _sync_with_a_peer(cluster)  # this host may have missed a grant to itself
+            farewell = await transfer_address_blocks(cluster, endpoint_ctx.address_ctx.grant_requests, heirs)
         except BaseException:
+            heirs.leaving = False
             cluster.alarms.resume_allocation()
             raise
     for each in farewell.handed_on:
@@ -86,9 +93,9 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
         )
     with trio.CancelScope(shield=True):  # the addresses are transferred, so there is no way back
         warnings = await cluster.hooks.hand_over(leaving=True)
-        await _sync_with_a_peer(cluster)
+        await _sync_with_a_peer(cluster, first=heirs.agreed)
     _announce_and_stop(cluster)
-    return msgspec.structs.replace(farewell, warnings=warnings)
+    return msgspec.structs.replace(farewell, warnings=[*farewell.warnings, *warnings])
 
 
 async def _wait_for_attaches(locks: Locks) -> None:
@@ -107,10 +114,10 @@ async def _wait_for_attaches(locks: Locks) -> None:
         )
 
 
-async def _sync_with_a_peer(cluster: Cluster) -> None:
-    """Give one peer this host's last records over TCP, because a lost datagram cannot be repaired later."""
+async def _sync_with_a_peer(cluster: Cluster, first: Collection[HostId] = ()) -> None:
+    """Exchange records with one peer over TCP, because a lost datagram cannot be repaired later."""
     with trio.move_on_after(LEAVE_SYNC_S):
-        for peer in cluster.alive():
+        for peer in sorted(cluster.alive(), key=lambda host: host not in first):
             if peer != cluster.me and await cluster.peers.streams.exchange(
                 peer, cluster.members[peer].address
             ):
@@ -139,36 +146,64 @@ async def stop_after_removal(cluster: Cluster, adoption: AdoptionState, forgotte
     _announce_and_stop(cluster)
 
 
-async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
-    """Transfer all of this host's address blocks to its successors.
+async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequests, heirs: Heirs) -> Farewell:
+    """Transfer all of this host's address blocks to hosts that stay.
 
     Waits up to LEAVE_CONFIRM_S for the new owners and their own successors to confirm that they have stored
     the grants. Raises Unavailable on a disk error, in which case nothing was transferred.
     """
     alive = [host for host in eligible_block_owners(cluster) if host != cluster.me]
-    if alive and (await peer_waits.members_to_confirm_state(cluster) or cluster.alarms.state_in_doubt):
-        log.warning("addresses stay with this host until it is forgotten, because its state may be outdated")
-        alive = []
+    outdated = bool(alive and await peer_waits.members_to_confirm_state(cluster))
 
-    def successor(key: bytes) -> HostId | None:
-        return successor_of_leaving(cluster.grants, key, cluster.me, alive, alive)
+    def recipients(hosts: Sequence[HostId]) -> set[HostId]:
+        return {grant_body(item).owner for items in _handover_grants(cluster, hosts) for item in items}
 
     earlier_grants = _interrupted_leave_grants(cluster)
     await write_root_grants(cluster, {cluster.me})
-    grants = transfer_grants(cluster.grants, grant_network_ids(cluster), cluster.me, successor)
-    for_services = [
-        item
-        for network in cluster.networks
-        for item in service_handover_grants(cluster.grants, network, cluster.me, successor)
-    ]
+    staying = await heirs.find(alive, recipients)
+    why_kept = "it has found no host that stays in the cluster"
+    if outdated or cluster.alarms.state_in_doubt:
+        why_kept = "its state may be outdated"
+        alive = staying = []
+    grants, for_services = _handover_grants(cluster, staying)
     if grants or for_services:
         await cluster.writer.commit([*for_services, *grants])
     grants_by_host: dict[HostId, list[Item]] = {}
     for item in [*earlier_grants, *grants]:
         for host in sorted({*line_of_succession(cluster.grants, item.id), grant_body(item).owner} & {*alive}):
             grants_by_host.setdefault(host, []).append(item)
-    silent = await grant_requests.held_by(grants_by_host, LEAVE_CONFIRM_S)
-    return Farewell(describe_grants(cluster, map(grant_body, grants)), sorted(map(cluster.host_name, silent)))
+    silent = {*await grant_requests.held_by(grants_by_host, LEAVE_CONFIRM_S)} - cluster.gone()
+    return Farewell(
+        describe_grants(cluster, map(grant_body, grants)),
+        sorted(map(cluster.host_name, silent)),
+        _kept_blocks_warnings(cluster, why_kept),
+    )
+
+
+def _handover_grants(tables: Tables, heirs: Sequence[HostId]) -> tuple[list[Item], list[Item]]:
+    """Create the grants that give ``heirs`` this host's blocks, and its claims on services' addresses."""
+
+    def successor(key: bytes) -> HostId | None:
+        return successor_of_leaving(tables.grants, key, tables.me, heirs, heirs)
+
+    for_services = [
+        item
+        for network in tables.networks
+        for item in service_handover_grants(tables.grants, network, tables.me, successor)
+    ]
+    return transfer_grants(tables.grants, grant_network_ids(tables), tables.me, successor), for_services
+
+
+def _kept_blocks_warnings(tables: Tables, why: str) -> list[str]:
+    """Warn if this host still owns addresses that the remaining hosts may need."""
+    owns_blocks = any(tables.grants.owned(network, tables.me) for network in grant_network_ids(tables))
+    if not (owns_blocks and tables.remaining() - {tables.me}):
+        return []
+    log.warning("addresses stay with this host until it is forgotten", reason=why)
+    command = shell.forget_host_command(tables.host_name(tables.me))
+    return [
+        f"this host keeps addresses, because {why}; unless it will rejoin, run on another host: {command}"
+    ]
 
 
 def _interrupted_leave_grants(tables: Tables) -> list[Item]:

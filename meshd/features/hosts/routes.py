@@ -16,6 +16,7 @@ from meshd.features.hosts import (
     views,
 )
 from meshd.features.hosts.expiry import FailedHostExpiry
+from meshd.features.hosts.heirs import Heirs
 from meshd.features.hosts.own_record import OwnRecordPublisher
 from meshd.features.hosts.ownaddress import OwnAddressWatch
 from meshd.features.hosts.reload import Reloaded, preview_reload, reload
@@ -86,12 +87,16 @@ async def _undrain(
 
 
 async def _leave(
-    cluster: Cluster, endpoint_ctx: EndpointContext, call: RequestContext, body: EmptyShape = NOTHING
+    cluster: Cluster,
+    endpoint_ctx: EndpointContext,
+    heirs: Heirs,
+    call: RequestContext,
+    body: EmptyShape = NOTHING,
 ) -> leave.Farewell:
     """Take this host out of the cluster.
 
     Its endpoints are detached, its address blocks go to other hosts, and the daemon stops."""
-    return await leave.leave(cluster, endpoint_ctx)
+    return await leave.leave(cluster, endpoint_ctx, heirs)
 
 
 async def _list_members(cluster: Cluster, call: RequestContext) -> list[MemberShape]:

@@ -19,7 +19,7 @@ from meshd.features.hosts.block_transfers import grant_body, grant_network_ids, 
 from meshd.features.networks import peer_waits
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.networks import eligible_block_owners
-from meshd.model import HostId, Item, Kind
+from meshd.model import HostId, Item, Kind, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -72,15 +72,17 @@ class UnusableBlockWatch:
         left = gone - cluster.forgotten.keys()
         owners = grants.keys() | {host for host in left if any(cluster.endpoints.of(host))}
         self._since = {owner: self._since.get(owner, cluster.clock.now()) for owner in grants}
-        alarms = (self._alarm(owner, grants.get(owner, b"")) for owner in sorted(owners))
+        alarms = (self._alarm(owner, grants.get(owner, b""), owners & left) for owner in sorted(owners))
         cluster.alarms.update(peer_waits.TAKEOVER_WAITS, next(filter(None, alarms), None))
 
-    def _alarm(self, owner: HostId, grant: GrantId) -> Alarm | None:
+    def _alarm(self, owner: HostId, grant: GrantId, left_owners: set[HostId]) -> Alarm | None:
         cluster = self._cluster
         name = cluster.host_name(owner)
         if owner not in cluster.forgotten:
+            others = sorted(map(cluster.host_name, left_owners - {owner}))
+            also = f" (likewise: {text_first(others, peer_waits.HOSTS_NAMED)})" if others else ""
             return peer_waits.TAKEOVER_WAITS(
-                f"{name} has left the cluster, but still owns addresses that no other host can use",
+                f"{name} has left the cluster, but still owns addresses that no other host can use{also}",
                 "if it is permanently off",
                 remedy=shell.forget_host_command(name),
             )
@@ -119,7 +121,8 @@ async def appoint_successors(cluster: Cluster, grant_requests: GrantRequests) ->
     gone = cluster.gone()
 
     def next_appointment(network: bytes) -> Item | None:
-        if cluster.alarms.allocation_stop_reason:
+        # A restored backup may lack an appointment, and a second one would conflict with it.
+        if cluster.alarms.allocation_stop_reason or cluster.node.freshness.waiting_for(cluster.clock.now()):
             return None
         return appointment_grant(book, network, cluster.me, hosts, gone)
 

@@ -39,7 +39,7 @@ def left(monkeypatch):
     """To leave and to reload takes a whole daemon: tests/lab."""
     left = []
 
-    async def leave(cluster, _):
+    async def leave(cluster, *_):
         left.append(cluster)
         return Farewell([], [])
 

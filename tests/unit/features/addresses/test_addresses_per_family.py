@@ -20,11 +20,11 @@ from meshd.features.addresses.per_family import allocate_in_range
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts.forget import ForgetRequest, forget
-from meshd.features.hosts.leave import transfer_address_blocks
 from meshd.features.hosts.succession import take_over_inherited_blocks
 from meshd.features.networks import networks
 from meshd.model import Endpoint, Item, Kind, Rank, Version, text_ip
 from tests.support.cluster import BOOT
+from tests.support.operations import hand_over
 from tests.support.transport import InstantAsks
 from tests.support.world import World, attach, free_counts
 
@@ -174,7 +174,7 @@ async def test_without_who_made_the_network_the_error_names_it_and_nothing_is_ke
 async def test_what_a_leaving_creator_had_of_single_addresses_is_its_successors():
     world = World(3, GrantRequests=Asks)
     network = await blue(world.hosts[0])
-    said = await transfer_address_blocks(world.hosts[0], world.hosts[0].features.networks.grant_requests)
+    said = await hand_over(world.hosts[0])
     assert all("addresses" not in each.block for each in said.handed_on), "only what people know is told"
     go(world, world.hosts[0], Rank.LEFT)
     assert ips(await run(world.hosts[1], "10.1.0.10", "fd00:1::10")) == ["10.1.0.10", "fd00:1::10"]

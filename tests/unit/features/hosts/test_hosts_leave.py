@@ -21,7 +21,6 @@ from meshd.features.hosts.leave import (
     leave,
     removal_message,
     stop_after_removal,
-    transfer_address_blocks,
 )
 from meshd.features.hosts.succession import (
     appoint_successors,
@@ -33,7 +32,7 @@ from meshd.features.networks.update import NetworkUpdate
 from meshd.messages import BlockAsk
 from meshd.model import Attachment, Endpoint, Forgotten, Item, Kind, MemberFacts, Rank, Version
 from tests.support.cluster import BOOT
-from tests.support.operations import update_network
+from tests.support.operations import hand_over, update_network
 from tests.support.single import ME, PEER, cluster
 from tests.support.world import World, attach
 from tests.unit.interleave import after, before
@@ -69,13 +68,13 @@ async def test_all_that_a_leaving_host_owned_is_handed_on_and_confirmed():
     network = await blue(world)
     one, two, three = world.hosts
     before = free_at(two, network) + free_at(one, network)
-    said = await transfer_address_blocks(two, two.features.networks.grant_requests)
+    said = await hand_over(two)
     assert [(each.network, each.to) for each in said.handed_on] == [("blue", "host1")]
     assert said.unconfirmed == []
     assert free_at(two, network) == 0
     assert free_at(one, network) == before
     assert one.grants.quarantined(network) == []
-    assert (await transfer_address_blocks(two, two.features.networks.grant_requests)).handed_on == []
+    assert (await hand_over(two)).handed_on == []
     assert free_at(three, network) > 0
 
 
@@ -84,7 +83,7 @@ async def test_the_creator_leaves_to_a_successor_and_who_does_not_answer_is_name
     network = await blue(world)
     one, two, three = world.hosts
     world.gossip = False
-    said = await transfer_address_blocks(one, one.features.networks.grant_requests)
+    said = await hand_over(one)
     assert {each.to for each in said.handed_on} <= {"host2", "host3"}
     assert said.unconfirmed, "nobody has heard of it"
     world.heal()
@@ -96,32 +95,24 @@ async def test_a_leave_that_was_cut_short_is_no_less_careful_the_second_time():
     network = await blue(world)
     one, two, _ = world.hosts
     before, world.gossip = free_at(one, network) + free_at(two, network), False
-    first = await transfer_address_blocks(
-        two, two.features.networks.grant_requests
-    )  # is on its disk, and nobody has heard of it
+    first = await hand_over(two)  # is on its disk, and nobody has heard of it
     assert first.unconfirmed == ["host1", "host3"]
-    assert (
-        await transfer_address_blocks(two, two.features.networks.grant_requests)
-    ).unconfirmed == first.unconfirmed
+    assert (await hand_over(two)).unconfirmed == first.unconfirmed
     world.heal()
-    assert await transfer_address_blocks(two, two.features.networks.grant_requests) == type(first)([], [])
+    assert await hand_over(two) == type(first)([], [])
     assert free_at(one, network) == before
 
 
 async def test_a_host_that_is_alone_or_whose_disk_is_full_keeps_what_it_has():
     alone = World(1)
     await blue(alone)
-    assert await transfer_address_blocks(
-        alone.hosts[0], alone.hosts[0].features.networks.grant_requests
-    ) == type(await transfer_address_blocks(alone.hosts[0], alone.hosts[0].features.networks.grant_requests))(
-        [], []
-    )
+    assert await hand_over(alone.hosts[0]) == type(await hand_over(alone.hosts[0]))([], [])
     world = World(2)
     network = await blue(world)
     world.hosts[1].disk.full = True
     owned = free_at(world.hosts[1], network)
     with pytest.raises(Unavailable):
-        await transfer_address_blocks(world.hosts[1], world.hosts[1].features.networks.grant_requests)
+        await hand_over(world.hosts[1])
     assert free_at(world.hosts[1], network) == owned > 0
 
 
@@ -189,9 +180,7 @@ async def test_heir_that_has_left_is_skipped():
     world = World(3)
     network = await blue(world)
     _, two, three = world.hosts
-    await transfer_address_blocks(
-        two, two.features.networks.grant_requests
-    )  # to host1, which gave it: so host2 is the next in line for that part
+    await hand_over(two)  # to host1, which gave it: so host2 is the next in line for that part
     fail(world, 1, Rank.LEFT)
     fail(world, 0)
     _, blocks = await forget(three, ForgetRequest("host1", fenced=True))
@@ -453,7 +442,7 @@ async def test_a_leaving_host_stops_allocating_releases_hands_on_says_good_bye_a
         "held_by",
         lambda: steps.append(("confirm", len(host.endpoints), host.locks.network_create_lock.locked())),
     )
-    assert await leave(host, host.features.endpoints.ctx) == Farewell(
+    assert await leave(host, host.features.endpoints.ctx, host.features.hosts.heirs) == Farewell(
         [Handed("blue", "10.1.0.128 to 10.1.0.255", "host1")], []
     )
     assert steps == [("stop", "leaving", 1), ("confirm", 0, True), "leave", "pump", "end"]
@@ -469,7 +458,7 @@ async def test_a_leave_that_is_held_up_for_half_a_minute_or_given_up_changes_not
         trio.move_on_after(patience_s),
         suppress(Unavailable),
     ):
-        await leave(host, host.features.endpoints.ctx)
+        await leave(host, host.features.endpoints.ctx, host.features.hosts.heirs)
     assert (steps[1:], len(host.endpoints), trio.current_time()) == ([("resume", "leaving")], 1, ended_s)
 
 
@@ -495,7 +484,7 @@ async def test_a_creators_single_addresses_go_to_its_successor_too_and_are_not_l
     network = (await create_network(one, NetworkRequest("blue", subnets=["10.1.0.0/24", "fd00:1::/64"]))).id
     own = (await create_network(two, NetworkRequest("red", subnets=["10.2.0.0/24", "fd00:2::/64"]))).id
     if how == "leaves":
-        handed = (await transfer_address_blocks(one, one.features.networks.grant_requests)).handed_on
+        handed = (await hand_over(one)).handed_on
     else:
         fail(world, 0)
         await forget(two, ForgetRequest("host1", fenced=True))
@@ -512,10 +501,7 @@ async def test_neighbouring_blocks_are_one_line_and_one_address_is_no_range():
         await grant_or_refuse(
             one.features.addresses.ctx, two.me, BlockAsk(1, network, size, exact=True, start=start)
         )
-    assert [
-        each.block
-        for each in (await transfer_address_blocks(two, two.features.networks.grant_requests)).handed_on
-    ] == [
+    assert [each.block for each in (await hand_over(two)).handed_on] == [
         "10.1.0.8 to 10.1.0.13",
         "10.1.0.20",
     ]
@@ -526,9 +512,7 @@ async def test_blocks_of_a_network_that_is_not_understood_here_are_shown_by_id_a
     network, two = await blue(world), world.hosts[1]
     size = free_at(two, network)
     after(two.writer, "commit", lambda: two.networks.pop(network))
-    assert (await transfer_address_blocks(two, two.features.networks.grant_requests)).handed_on == [
-        Handed(network.hex(), f"{size} addresses", "host1")
-    ]
+    assert (await hand_over(two)).handed_on == [Handed(network.hex(), f"{size} addresses", "host1")]
 
 
 async def test_blocks_wait_for_their_successor_which_takes_them_in_one_write():
@@ -601,7 +585,7 @@ async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on()
     one.asks.held_by = three.asks.held_by = held_by
     three.disk.full = True  # it owns nothing, so it has nothing to write
     for host in (three, one):
-        await transfer_address_blocks(host, host.features.networks.grant_requests)
+        await hand_over(host)
     nothing, (hosts, grants, _) = asked
     assert nothing == (set(), set(), 5)
     assert (one.me in hosts, grants) == (False, {item.id for item in one.disk.batches[-1]})
@@ -611,7 +595,7 @@ async def test_single_addresses_of_each_network_and_added_subnets_are_handed_on(
     one, two = (world := World(2)).hosts
     made = [await blue(world), (await create_network(one, NetworkRequest("red", subnets=["10.2.0.0/24"]))).id]
     await update_network(one, "red", NetworkUpdate(("10.3.0.0/24",)))
-    handed = (await transfer_address_blocks(one, one.features.networks.grant_requests)).handed_on
+    handed = (await hand_over(one)).handed_on
     assert sorted(each.block for each in handed) == [f"10.{n}.0.0 to 10.{n}.0.127" for n in (1, 2, 3)]
     assert all(free_at(two, pseudo_network_id(network)) for network in made)
 
@@ -628,9 +612,7 @@ async def test_only_those_in_line_are_asked_and_a_second_leave_asks_the_same_of_
 
     leaver.asks.held_by = held_by
     for _ in range(2):
-        assert (
-            await transfer_address_blocks(leaver, leaver.features.networks.grant_requests)
-        ).unconfirmed == sorted(map(one.host_name, in_line))
+        assert (await hand_over(leaver)).unconfirmed == sorted(map(one.host_name, in_line))
     assert asked[0] == asked[1]
 
 
@@ -669,10 +651,7 @@ async def test_a_suspect_host_is_neither_named_a_successor_nor_handed_anything()
     await appoint_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == (three.me,)
     one.members[two.me].suspicion, one.members[three.me].suspicion = None, Suspicion(1, 0.0, 1)
-    assert {
-        each.to
-        for each in (await transfer_address_blocks(one, one.features.networks.grant_requests)).handed_on
-    } == {"host2"}
+    assert {each.to for each in (await hand_over(one)).handed_on} == {"host2"}
 
 
 async def test_a_leaving_host_releases_all_its_endpoints_its_own_too():
@@ -681,7 +660,7 @@ async def test_a_leaving_host_releases_all_its_endpoints_its_own_too():
     await create_network(host, NetworkRequest("own", "bridge"))
     for name in ("red", "own"):
         await attach(host, ask(network=name, ifname=name))
-    await leave(host, host.features.endpoints.ctx)
+    await leave(host, host.features.endpoints.ctx, host.features.hosts.heirs)
     assert host.endpoints == host.kernel.links == {}
 
 

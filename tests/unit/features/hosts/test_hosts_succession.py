@@ -9,12 +9,12 @@ from meshd.errors import Conflict, Unavailable
 from meshd.features.endpoints.request import AttachRequest
 from meshd.features.hosts.forget import ForgetRequest, forget
 from meshd.features.hosts.leave import leave as leave_cluster
-from meshd.features.hosts.leave import transfer_address_blocks
 from meshd.features.hosts.succession import TAKEOVER_USUAL_S, UnusableBlockWatch, take_over_inherited_blocks
 from meshd.features.networks.networks import create_network
 from meshd.features.services import manage
 from meshd.model import Key, Kind, Rank, text_ip
 from tests.support.api_site import WEB
+from tests.support.operations import hand_over
 from tests.support.world import World, attach
 
 
@@ -37,7 +37,7 @@ def announce_leave(host):
 
 
 async def leave(host):
-    await transfer_address_blocks(host, host.asks)
+    await hand_over(host)
     announce_leave(host)
 
 
@@ -81,11 +81,21 @@ async def test_host_that_left_with_addresses_is_reported_until_it_is_forgotten(h
     assert alarms(two) == alarms(three) == []
 
 
+async def test_all_hosts_that_left_with_addresses_are_named_in_one_alarm(hosts):
+    one, two, three = hosts
+    await attach_at(two, "10.1.0.3")
+    for host in (one, two):
+        announce_leave(host)
+    (text,) = alarms(three)
+    assert "host1 has left the cluster" in text
+    assert "(likewise: host2)" in text
+
+
 async def test_leave_releases_an_endpoint_that_a_restored_host_knows_only_from_its_peers(hosts):
     one, two, _ = hosts
     await attach_at(one, "10.1.0.9")
     await one.writer.commit([], [Key(Kind.ATTACHMENT, id_) for id_ in one.attachments])
-    await leave_cluster(one, one.features.endpoints.ctx)
+    await leave_cluster(one, one.features.endpoints.ctx, one.features.hosts.heirs)
     assert await attach_at(two, "10.1.0.9") == "10.1.0.9"
 
 

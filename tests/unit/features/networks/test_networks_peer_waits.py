@@ -4,10 +4,11 @@ import pytest
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
-from meshd.features.hosts import forget, leave, succession
+from meshd.features.hosts import forget, succession
 from meshd.features.networks.networks import create_network, eligible_block_owners
 from meshd.model import Rank
 from tests.support.attaching import ask
+from tests.support.operations import hand_over
 from tests.support.world import World, attach
 
 
@@ -89,9 +90,7 @@ async def test_a_rebooted_owners_refusal_reaches_the_operator_and_its_remedy_wor
 async def test_a_rebooted_host_that_leaves_before_it_has_checked_its_state_keeps_its_blocks():
     world, network = await rebooted_among_strangers()
     owner = world.hosts[0]
-    assert (
-        await leave.transfer_address_blocks(owner, owner.features.networks.grant_requests)
-    ).handed_on == []
+    assert (await hand_over(owner)).handed_on == []
     assert owner.grants.owned(network, owner.me)
 
 

@@ -395,7 +395,9 @@ async def test_a_leave_releases_what_was_being_attached_when_it_began(cluster, m
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slowly)
         await trio.testing.wait_all_tasks_blocked()
-        assert (await leave.leave(cluster, cluster.features.endpoints.ctx)).handed_on == []
+        assert (
+            await leave.leave(cluster, cluster.features.endpoints.ctx, cluster.features.hosts.heirs)
+        ).handed_on == []
     assert released == [b"e" * 16, late]
 
 
@@ -404,7 +406,7 @@ async def test_a_leave_gives_up_on_an_attach_that_does_not_end_with_nothing_rele
         cluster.locks.attaching(b"n" * 16, "blue", b"l" * 16),
         pytest.raises(Unavailable, match="nothing was released"),
     ):
-        await leave.leave(cluster, cluster.features.endpoints.ctx)
+        await leave.leave(cluster, cluster.features.endpoints.ctx, cluster.features.hosts.heirs)
     assert cluster.alarms.allocation_stop_reason == ""
 
 
@@ -415,5 +417,5 @@ async def test_a_leave_that_fails_leaves_a_host_that_works(cluster, monkeypatch)
     cluster.attachments[b"e" * 16] = Attachment("boot", 7, "", "eth0", "mh1", "mp1")
     monkeypatch.setattr(leave, "detach_in_batches", refuse)
     with pytest.raises(Unavailable):
-        await leave.leave(cluster, cluster.features.endpoints.ctx)
+        await leave.leave(cluster, cluster.features.endpoints.ctx, cluster.features.hosts.heirs)
     assert cluster.alarms.allocation_stop_reason == ""
