@@ -1,17 +1,17 @@
-"""One network's addresses in a simulated cluster: what daemons do to attach, grant and take over.
+"""One network's addresses for the tests of expulsion, whose thieves need the bare nodes of world.py.
 
 The decisions are the product's. Only the requests between hosts are simplified: they succeed at once if the two
-hosts can reach each other.
+hosts can reach each other. ownership.py tests the real features.
 """
 
 from meshd.core.node import takeover
-from meshd.core.state.addresses import blocks, successors
+from meshd.core.state.addresses import blocks
 from meshd.core.state.addresses.allocation import NeedBlock, choose_address_index
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.errors import MeshdError
-from meshd.model import Endpoint, Forgotten, Item, Kind, Network, Rank, Subnet, Version
+from meshd.model import Endpoint, Item, Kind, Network, Subnet, Version
 
 NET = b"N" * 16
 SPACE = AddressLayout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/26", "10.1.0.1"),))).spaces[0]
@@ -22,7 +22,6 @@ class Addressing:
         self.world = world
         self.containers = []  # (host, index) of those that run
         self.takeovers = []  # (heir, grant, the members that the heir counted)
-        self.released = set()  # the hosts that choose heirs as 0.2.1807 and 0.2.1987 do
         ids = [host.id for host in world.hosts]
         first = blocks.create_root_grant(NET, SPACE.size, creator.id, ids)
         self.commit(creator, [first, *blocks.distribute_initial_blocks(first, SPACE, ids)])
@@ -114,8 +113,6 @@ class Addressing:
         if not self.allocates(host) or not node.in_sync(self.world.now):
             return
         records = takeover.pending_takeover_records(node, self.book(host), [NET])
-        if host in self.released:
-            records = self._released_takeover(host)
         if records and not node.uncompared_members(self.world.now):
             counted = {member.id for member in node.others()}
             self.takeovers += [(host, item.body, counted) for item in records if item.kind == Kind.GRANT]
@@ -126,48 +123,6 @@ class Addressing:
             host.store.drop(key)
         self.world._drain(host)
 
-    def _released_takeover(self, host):
-        book = self.book(host)
-        forgotten = sorted(item.id for item in host.store.all(Kind.FORGOTTEN))
-
-        def heir(key):
-            line = successors.line_of_succession(book, key)
-            return next((each for each in line if each not in forgotten), None)
-
-        grants = [item for each in forgotten for item in successors.transfer_grants(book, [NET], each, heir)]
-        return [item for item in grants if item.body.owner == host.id]
-
-    def appoint_successors(self, host):
-        if not self.grants(host) or not host.node.in_sync(self.world.now):
-            return
-        reached = self.reached(host)
-        gone = host.node.swim.members.keys() - {member.id for member in host.node.others()}
-        if item := successors.appointment_grant(self.book(host), NET, host.id, reached, gone):
-            for successor in item.body.successors:
-                self.commit(reached[successor], [*host.store.all(Kind.GRANT)])
-            self.commit(host, [item])
-
-    def leave(self, host):
-        """Hand the blocks to hosts in reach, unless the host doubts its state, and stop."""
-        self.stop_containers(host)
-        book = self.book(host)
-        alive = sorted(self.reached(host)) if self.grants(host) else []
-
-        def heir(key):
-            return successors.successor_of_leaving(book, key, host.id, alive, alive)
-
-        self.commit(host, successors.transfer_grants(book, [NET], host.id, heir))
-        host.node.leave(self.world.now)
-        self.world._drain(host)
-        self.world.run(1)
-        self.world.crash(host)
-
     def duplicates(self):
         indices = [index for _, index in self.containers]
         return {index for index in indices if indices.count(index) > 1}
-
-
-def forget(world, by, host):
-    body = Forgotten(f"host{host.n}", f"host{by.n}", world.wall_ms())
-    world.put(by, Item(Kind.FORGOTTEN, host.id, Version(0, body.at_ms, by.id), body))
-    world.put(by, by.node.swim.members[host.id].item(Rank.LEFT))

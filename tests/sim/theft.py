@@ -69,7 +69,7 @@ class Theft:
             world.write(host)
         self.create_network(self.thieves[0].machine)
         self.addresses = Addressing(world, self.random.choice(world.hosts))
-        self.restored = []  # hosts whose addresses are not tested; test_sim_addresses.py does that
+        self.restored = []  # hosts whose addresses are not tested; ownership.py does that
         world.at(HOUSEKEEPING_S, self.keep_house)
         self.wait(1)
 

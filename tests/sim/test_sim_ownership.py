@@ -1,0 +1,161 @@
+"""In whatever way and order hosts go, no address ever has two owners, and in the end each has one."""
+
+from random import Random
+
+import pytest
+import trio
+from machines import Machine, agree, found_cluster
+from ownership import History
+from setorder import shuffle_sets
+from world import size
+
+from meshd.core.node import takeover
+from meshd.core.state.addresses.successors import line_of_succession, transfer_grants
+from meshd.model import Kind
+from tests.support.years import NOTICED_S, RefusedError, address_of
+
+JOBS_S = 40  # by then, each periodic job has run
+DECIDING = (
+    "meshd.core.state.addresses", "meshd.core.node", "meshd.features.hosts", "meshd.features.addresses",
+    "meshd.features.networks", "meshd.system.agent.tables",
+)  # fmt: skip
+
+
+@pytest.fixture
+def released(monkeypatch):
+    """Return a set for the ids of hosts that are to choose heirs as 0.2.1807 and 0.2.1987 do."""
+    hosts = set()
+    current = takeover.pending_takeover_records
+
+    def pending_takeover_records(node, book, networks):
+        if node.me not in hosts:
+            return current(node, book, networks)
+        forgotten = sorted(item.id for item in node.store.all(Kind.FORGOTTEN))
+
+        def heir(key):
+            return next((each for each in line_of_succession(book, key) if each not in forgotten), None)
+
+        grants = [item for each in forgotten for item in transfer_grants(book, networks, each, heir)]
+        return [item for item in grants if item.body.owner == node.me]
+
+    monkeypatch.setattr(takeover, "pending_takeover_records", pending_takeover_records)
+    return hosts
+
+
+@pytest.mark.seeds(10)
+def test_every_address_keeps_exactly_one_owner_while_hosts_come_and_go(seed, simulate, released, monkeypatch):
+    shuffle_sets(monkeypatch, Random(seed), DECIDING)
+    simulate(lambda lan: History(lan, released).run(size(30, soak=60)))
+
+
+async def with_network(lan, count=3):
+    """Return hosts with a network that the first has created."""
+    hosts = await found_cluster(lan, count)
+    await hosts[0].ask("POST", "networks", {"name": "blue", "subnets": ["10.9.0.0/24"]})
+    await agree(hosts)
+    return hosts
+
+
+async def join(member, number):
+    host = Machine(member.lan, number)
+    await host.join(member)
+    await trio.sleep(NOTICED_S)
+    return host
+
+
+def owner(host, index):
+    cluster = host.cluster
+    (network,) = (id_ for id_, each in cluster.networks.items() if each.name == "blue")
+    return (found := cluster.grants.owner_of(network, index)) and cluster.host_name(found)
+
+
+async def forget(by, host):
+    await by.ask("POST", "forget", {"host": host.name, "fenced": True})
+
+
+def test_new_host_gets_addresses_from_the_only_running_host(simulate):
+    async def scenario(lan):
+        *off, donor = await with_network(lan)
+        for number in (4, 5):
+            for host in off:
+                host.switch_off()
+            off, donor = [donor], await join(donor, number)
+            assert address_of(await donor.attach(f"web{number}"))
+
+    simulate(scenario)
+
+
+def test_takeover_waits_for_a_host_that_is_off_and_preserves_its_unseen_grant(simulate):
+    async def scenario(lan):
+        dead, heir = await with_network(lan, 2)
+        taker = await join(heir, 3)
+        lan.sides = {heir.address: "cut off"}
+        await taker.attach("db", "10.9.0.2")
+        for host in (dead, taker):
+            host.switch_off()
+        lan.sides = {}
+        await agree([heir])
+        await forget(heir, dead)
+        with pytest.raises(RefusedError, match="waits for host3"):
+            await heir.attach("web", "10.9.0.3")
+        await taker.boot()
+        await agree([heir, taker])
+        await trio.sleep(JOBS_S)
+        assert [owner(heir, index) for index in (2, 3)] == ["host3", "host2"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("remedy", ["a former host returns", "the former hosts are forgotten"])
+def test_rebooted_host_grants_no_addresses_while_it_reaches_only_new_hosts(simulate, remedy):
+    async def scenario(lan):
+        donor, *others = await with_network(lan)
+        for host in (donor, *others):
+            host.switch_off()
+        await donor.boot()
+        new = await join(donor, 4)
+        for _ in range(2):
+            with pytest.raises(RefusedError, match="its state may be outdated"):
+                await new.attach("web", "10.9.0.2")
+            await donor.restart()
+            await agree([donor, new])
+        if remedy == "a former host returns":
+            await others[0].boot()
+        else:
+            for host in others:
+                await forget(donor, host)
+        await trio.sleep(NOTICED_S)
+        assert address_of(await new.attach("web", "10.9.0.2")) == "10.9.0.2"
+
+    simulate(scenario)
+
+
+def test_restored_host_appoints_no_successor_before_it_knows_of_its_earlier_appointment(simulate):
+    async def scenario(lan):
+        creator, old = await with_network(lan, 2)
+        backup = creator.back_up()
+        third = await join(creator, 3)
+        await trio.sleep(JOBS_S)
+        creator.switch_off()
+        lan.sides = dict.fromkeys([old.address, third.address], "cut off")
+        await creator.boot(backup)
+        new = await join(creator, 4)
+        await trio.sleep(JOBS_S)
+        lan.sides = {}
+        await agree([creator, old, third, new])
+        assert owner(creator, 0) == "host1"  # two appointments would put the index in quarantine
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_heir_compares_records_with_many_hosts_within_seconds(simulate):
+    async def scenario(lan):
+        dead, *hosts = await with_network(lan, 24)
+        dead.switch_off()
+        await agree(hosts)
+        await forget(hosts[0], dead)
+        await trio.sleep(2)
+        assert address_of(await hosts[0].attach("web", "10.9.0.2")) == "10.9.0.2"
+
+    simulate(scenario)
