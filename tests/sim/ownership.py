@@ -56,7 +56,7 @@ class History:
             self.change_conditions, self.switch_off, self.switch_on, self.restart, self.die, self.forget,
             self.forget_wrongly, self.expel, self.leave, self.leave_together, self.rejoin, self.toggle_service,
             self.grant_and_die, self.grant_and_die, self.forget_on_both_sides, self.interrupt_takeover,
-            self.restore, self.restore,
+            self.restore, self.restore, self.leave_together,
         ]  # fmt: skip
         try:
             async with trio.open_nursery() as self.nursery:
@@ -122,7 +122,7 @@ class History:
         """End all faults, and let the hosts agree."""
         self.lan.sides = {}
         self.lan.loss = 0
-        self.lan.delay_s = 0.002
+        self.lan.delay_s = self.random.choice((0.002, 0.05))
         for host in self.hosts:
             if not host.daemon.is_running:
                 await host.boot()
@@ -307,13 +307,8 @@ class History:
         answers = []
 
         async def run(host):
-            await self.pause(0.5)
-            self.stopped.add(host.cluster.boot_id)
-            answers.append(await host.ask("POST", "leave"))
-            await self.until(lambda: not host.daemon.is_running, NOTICED_S)
-            self.hosts.remove(host)
-            self.left.append(host)
-            self.backups.pop(host, None)
+            await self.pause(2)
+            answers.append(await self.take_out(host))
 
         if self.may_remove(hosts):
             async with trio.open_nursery() as nursery:
@@ -321,14 +316,26 @@ class History:
                     nursery.start_soon(run, host)
         return answers
 
+    async def take_out(self, host):
+        self.stopped.add(host.cluster.boot_id)
+        answer = await host.ask("POST", "leave")
+        await self.until(lambda: not host.daemon.is_running, NOTICED_S)
+        self.hosts.remove(host)
+        self.left.append(host)
+        self.backups.pop(host, None)
+        return answer
+
     # --- events that come together ----------------------------------------------------------------------------
     async def leave_together(self, staying):
         """Check that hosts that leave a healthy cluster keep nothing, not even a removed service's address."""
         await self.calm_down()
-        leaving = self.some([host for host in self.hosts if host is not staying])
+        others = [host for host in self.hosts if host is not staying]
+        leaving = self.random.choice((others, self.some(others)))
         if not await staying.ask("GET", "services"):
             await self.toggle_service(leaving[0])
             await self.calm_down()
+        for host in leaving:
+            host.cluster.disk.write_s = self.random.choice((0.05, 1))
         if answers := await self.leave(*leaving):
             assert not any(each.get("warnings") or each["unconfirmed"] for each in answers), (
                 f"lost: {answers}"
@@ -337,16 +344,20 @@ class History:
             await self.calm_down()
             assert self.owners(staying).isdisjoint(host.cluster.me for host in leaving), "lost: with a leaver"
 
-    async def grant_and_die(self, owner):
+    async def grant_and_die(self, member):
         """Grant an address that no third host hears of. The others forget the owner, and ask for it too."""
-        taker, *others = self.random.sample(self.running(), len(self.running()))
-        if owner not in others or len(others) < 2 or not self.indices(owner, owner):
+        await self.calm_down()
+        for _ in range(4 - len(self.hosts)):
+            await self.join(member)
+        await self.calm_down()
+        hosts = self.random.sample(self.hosts, len(self.hosts))
+        owner, taker, *others = sorted(hosts, key=lambda host: not self.indices(host, host))
+        if not self.indices(owner, owner):
             return
-        others.remove(owner)
         index = self.random.choice(self.indices(owner, owner))
         self.split(owner, taker)
         self.start(self.start_container, taker, index)
-        await trio.sleep(0.1)
+        await trio.sleep(0.2)
         await self.die(owner)
         await self.notice_failures(others)
         # The taker returns before or after the others have forgotten the owner, or just when they do.
@@ -412,8 +423,11 @@ class History:
             for index in given:
                 self.start(self.start_container, new, index)
             await self.pause()
-            if self.random.random() < 0.5:
-                await self.leave(host)
+            if self.random.random() < 0.4:
+                await self.take_out(host)
+                self.bury(host)
+                self.restored.clear()
+                await self.calm_down()
 
     # --- the end ----------------------------------------------------------------------------------------------
     async def recover(self):
