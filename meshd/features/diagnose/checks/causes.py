@@ -218,7 +218,8 @@ def route_bypasses_bridge(
 
 def describe_route(route: Route) -> str:
     """Describe a route for a message: its interface, its gateway, and the routing rule that selects it."""
-    found = f"via {route.gateway} on {route.device}" if route.gateway else f"by {route.device}"
+    device = route.device or "an unknown interface"
+    found = f"via {route.gateway} on {device}" if route.gateway else f"by {device}"
     return found + (f" (table {route.table}, which ip rule {route.rule} selects)" if route.rule else "")
 
 

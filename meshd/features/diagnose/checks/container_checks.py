@@ -77,6 +77,8 @@ def check_source_address_port(path: PathEvidence) -> Iterator[Finding]:
             f"{source.name}'s routes choose the source address {path.reply.bad_source} for {target.name}, "
             f"and only packets from its own address {source.ip} are answered"
         )
+        if path.routed and path.address_of(End("", path.reply.bad_source)):
+            detail += f" unless the network is created with --opt vip={path.reply.bad_source}"
         route = (target.ip, "dev", interface.name, "src", source.ip)
         yield FaultLocation.of(source).fault(Cause.ROUTE, detail, "ip", "route", "replace", *route)
 

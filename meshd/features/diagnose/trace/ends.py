@@ -66,6 +66,8 @@ async def _describe_ends(trace: ResolvedTrace) -> Ends:
         watching = (source.ip, target.ip, trace.port) in trace.context.watched
         return Ends(source, target, here=False, mtu=0, watch_s=published.WATCH_S, watching=watching)
     local = [end.id for end in (source, target) if end.id and end.host == cluster.me.hex()]
+    if trace.to_group:  # there is nothing to probe
+        return Ends(source, target, here=False, mtu=0)
     if trace.service is not None:
         port = next(iter(trace.backend_tcp_port_map), 0)
         name = "" if parse_packed_address(text) else _dns_name(trace, target.name)

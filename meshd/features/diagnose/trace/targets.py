@@ -25,6 +25,7 @@ from meshd.features.diagnose.faults import Cause, Fault
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.diagnose.trace import absent
 from meshd.features.dns.zone import network_contains_ip
+from meshd.features.policy.nftables.groups import is_multicast_or_broadcast
 from meshd.features.services import lancheck
 from meshd.features.services.model import lanholders, spec
 from meshd.features.services.model.table import Backend
@@ -81,6 +82,13 @@ class ResolvedTrace(NamedTuple):
     def family(self) -> int:
         """The length in bytes of the traced addresses."""
         return 16 if ":" in self.target.ip else 4
+
+    @property
+    def to_group(self) -> bool:
+        """Whether the target is a multicast address, or a broadcast address of the source's network."""
+        network = self.cluster.networks.get(self.network or b"")
+        ip = parse_packed_address(self.target.ip)
+        return bool(network and ip and is_multicast_or_broadcast(network, ip))
 
     @property
     def sender(self) -> End:
@@ -240,6 +248,9 @@ async def _resolve_external_source(context: TraceContext, request: TraceRequest)
     hint = "meshctl endpoint ls lists them"
     if client:
         hint += "; for a client outside the cluster, trace to a host's cluster address with --port"
+        for network in filter(meshd_assigns_all_addresses, cluster.networks.values()):
+            if network_contains_ip(network, client):
+                hint += _second_address_advice(network, client)
     raise NotFound(f"no endpoint {request.source[:80]!r}", removal_hint or hint)
 
 
@@ -482,7 +493,8 @@ def _external_access_fault(tables: Tables, source: EndpointId, ip: bytes) -> Fau
             "",
             f"attach {endpoint.name} to a network with an IPv{address.version} subnet",
         )
-    if network is None or ip in vips.packed_vips(network):  # any endpoint may have taken a virtual address
+    # Any endpoint may have taken a virtual address, or joined a group.
+    if network is None or ip in vips.packed_vips(network) or is_multicast_or_broadcast(network, ip):
         return None
     if meshd_assigns_all_addresses(network):
         for subnet in network.subnets:
@@ -491,11 +503,31 @@ def _external_access_fault(tables: Tables, source: EndpointId, ip: bytes) -> Fau
                 detail, remedy = add_missing_record_caveat(
                     tables, f"no endpoint on {name} has the address {address}", listing
                 )
-                return Fault(Cause.RULES, detail, "", remedy)
+                return Fault(Cause.RULES, detail, "", remedy + _second_address_advice(network, ip))
     if network.internal:
         detail = f"network {name} is internal: nothing leaves it"
         return Fault(Cause.RULES, detail, "", f"attach {endpoint.name} to another network too")
     return None
+
+
+def _second_address_advice(network: Network, ip: bytes) -> str:
+    """Continue a remedy with advice for an address of the network that a container may have given itself."""
+    address = text_ip(ip)
+    is_gateway = address in (subnet.gateway for subnet in network.subnets)
+    if is_gateway or ip in vips.packed_vips(network) or is_multicast_or_broadcast(network, ip):
+        return ""
+    listed = ",".join(filter(None, (network.options.get(vips.OPTION), address)))
+    subnets = " ".join(f"--subnet {subnet.cidr}" for subnet in network.subnets)
+    return (
+        f"; if a container has added {address} itself, as keepalived does, meshd drops its packets: "
+        + recreate_advice(network, f"{subnets} --opt {vips.OPTION}={listed}")
+    )
+
+
+def recreate_advice(network: Network, options: str) -> str:
+    """Say how to give a network an option, which cannot change after its creation."""
+    remove = shell.meshctl("network", "rm", network.name)
+    return f"detach the network's containers, run `{remove}`, and create it again with `{options}` added"
 
 
 def meshd_assigns_all_addresses(network: Network | None) -> bool:

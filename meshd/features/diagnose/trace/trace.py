@@ -36,6 +36,7 @@ from meshd.features.diagnose.trace import (
     kubeservices,
     lanaddress,
     lookup,
+    multicast,
     paused,
     policy,
     published,
@@ -143,6 +144,8 @@ async def _examine_paths(
     """Examine the paths that the packets take, in their order."""
     if trace.barred is not None:
         return [trace.barred]
+    if trace.network is not None and trace.to_group:
+        return [*multicast.diagnose(trace, trace.network)]
     if trace.service is not None:
         return await services.diagnose(trace, trace.service)
     if trace.network is None:
