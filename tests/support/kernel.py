@@ -75,6 +75,7 @@ class FakeKernel:
         self.fail_delete = None
         self.vxlans = []
         self.host_routes = []
+        self.default_hops = []
         self.sockets = []
         self.elsewhere = []
         self.addresses = {bytes((192, 0, 2, 1))}
@@ -104,6 +105,9 @@ class FakeKernel:
 
     def routes(self, cluster_mark):
         return list(self.host_routes)
+
+    def default_routes(self):
+        return list(self.default_hops)
 
     def published_elsewhere(self):
         return list(self.elsewhere)

@@ -57,6 +57,10 @@ OPTIONS = (
     "Set a driver option: allow, check-subnet, default-route, encrypted, isolate-ports, kubernetes, "
     "routed or vip (see docs/guides/networks.md)."
 )
+GATEWAY = (
+    "Gateway address. At most one per subnet.  "
+    "[default: this host's router for macvlan and ipvlan, otherwise the subnet's first address]"
+)
 ADD_SUBNET = "Add a subnet. On a dual-stack network, give it twice: for IPv4 and for IPv6."
 
 
@@ -78,9 +82,7 @@ def network() -> None:
     multiple=True,
     help="Subnet of the network. Repeatable.  [default: a free subnet from the [pools] setting]",
 )
-@click.option(
-    "--gateway", "gateways", type=IP, multiple=True, help="Gateway address. At most one per subnet."
-)
+@click.option("--gateway", "gateways", type=IP, multiple=True, help=GATEWAY)
 @click.option(
     "--ip-range",
     type=CIDR,
@@ -143,6 +145,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
             del wanted[flag]
     response = invocation.client.post("networks", body=wanted)
     made = body_noting_if_existed(response, f"network {wanted['name']} already exists with these settings")
+    warn(*made.get("warnings", ()))
     if wanted["driver"] in ON_THE_LAN and not wanted["host_access"]:
         what = f"a host and its own endpoints on {wanted['name']} cannot reach each other"
         remedy = "; --host-access gives each host its own interface on the network"

@@ -20,6 +20,7 @@ from meshd.features.apply.output import TomlWriter
 from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.networks import adopted, networks, removal
+from meshd.features.networks.defaults import creation_warnings
 from meshd.features.networks.ensure import create_under_lock
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.update import NetworkUpdate, reachable_subnet_adder, update_network
@@ -161,6 +162,7 @@ class NetworkSection(Section):
                 subnets = self._wanted[name].subnets or tuple(each.cidr for each in target.network.subnets)
                 request = msgspec.structs.replace(self._wanted[name], subnets=subnets)
                 await create_under_lock(self._cluster, self._cluster_lock, request, target.id)
+                self._run.warnings += await creation_warnings(self._cluster, target.network, request)
             if target.restore:
                 await adopted.restore_name(self._cluster, self._wanted[name])
             for update in target.updates:
@@ -252,7 +254,8 @@ def _needed_updates(network: Network, request: NetworkRequest, *, prune: bool) -
     updates = []
     while added:  # an update takes one subnet of each family
         some = [*{prefix.version: prefix for prefix in reversed(added)}.values()]
-        updates.append(NetworkUpdate(tuple(map(str, some)), tuple(str(chosen[prefix]) for prefix in some)))
+        given = tuple(str(chosen[prefix]) for prefix in some if chosen[prefix] in gateways.values())
+        updates.append(NetworkUpdate(tuple(map(str, some)), given))
         added = [prefix for prefix in added if prefix not in some]
     labels = {key: value for key, value in request.labels.items() if network.labels.get(key) != value}
     dropped = tuple(sorted(network.labels.keys() - request.labels.keys())) if prune else ()

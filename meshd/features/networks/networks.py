@@ -9,14 +9,14 @@ from meshd.core.state import lookup
 from meshd.core.state.addresses.allocation import BlockSummary, summarize_blocks
 from meshd.core.state.addresses.blocks import create_root_grant, distribute_initial_blocks
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.layout import AddressLayout, cache_per_network
+from meshd.core.state.addresses.layout import AddressLayout, Ip, cache_per_network
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encrypted import OPTION
 from meshd.core.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
 from meshd.core.state.networks.request import ID, KIND_OF_DRIVER, NetworkRequest, plan_network, why_unusable
 from meshd.core.swim.members import State
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.features.networks import encryption, overlaps, vxlans
+from meshd.features.networks import defaults, encryption, overlaps, vxlans
 from meshd.model import ID_BYTES, HostId, Item, Kind, Network, NetworkId, Version, text_first, text_id
 from meshd.system.agent.alarms import ActiveAlarms
 from meshd.system.agent.cluster import Cluster
@@ -231,21 +231,25 @@ async def settings_from_request(
     vnis: dict[int, str] = {}
     if request.driver == "overlay":
         vnis = await vxlans.foreign_vnis(cluster, encrypted=OPTION in request.options)
+    routers: list[Ip] = []
     if request.driver in LAN_DRIVERS:
         kernel = cluster.reconciler.in_kernel_thread
         if not await kernel(cluster.kernel.lan.supports, request.driver):
             raise unsupported_device_error(request.driver)
         name = request.parent or ""
-        if len(name) > NAME_MAX_BYTES and (await kernel(cluster.kernel.lan.parent, name)).missing:
+        parent, routers = await defaults.read_parent(cluster, request.parent)
+        if len(name) > NAME_MAX_BYTES and parent.missing:
             raise BadRequest(
                 f"parent {name[:80]!r} is not a valid interface name",
                 "use 1 to 15 characters, or an alternative name that `ip link` shows on this host",
             )
+        if request.mtu is None:
+            request = msgspec.structs.replace(request, mtu=await defaults.parent_mtu_limit(cluster, parent))
     hosts = cluster.hosts if builtin else await overlaps.with_live_routes(cluster, request.subnets)
     network = plan_network(
         request, network_id, creator=cluster.me, created_ms=cluster.clock.wall_ms(), networks=claims,
         hosts=hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
-        vnis=vnis,
+        vnis=vnis, routers=routers,
     )  # fmt: skip
     await encryption.require_wireguard_support(cluster, network)
     return network

@@ -4,7 +4,7 @@ import msgspec
 
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.networks import networks, update, views
+from meshd.features.networks import defaults, networks, update, views
 from meshd.features.networks.ensure import ensure_network
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.views import NetworkDetail, NetworkShape
@@ -32,7 +32,11 @@ async def _create_network(
 
     If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
     item, new = await ensure_network(cluster, cluster_lock, body)
-    return CreateResult(views.network_detail(cluster, item), new)
+    detail = views.network_detail(cluster, item)
+    network = networks.settings_from_record(item)
+    if new and (warnings := await defaults.creation_warnings(cluster, network, body)):
+        detail = msgspec.structs.replace(detail, warnings=warnings)
+    return CreateResult(detail, new)
 
 
 async def _get_network(cluster: Cluster, call: RequestContext) -> NetworkDetail:

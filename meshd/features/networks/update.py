@@ -12,13 +12,14 @@ from meshd import shell
 from meshd.core.state import edits
 from meshd.core.state.addresses.blocks import distribute_initial_blocks
 from meshd.core.state.addresses.grants import GrantId, grant_to_record
-from meshd.core.state.addresses.layout import AddressLayout, Prefix
+from meshd.core.state.addresses.layout import AddressLayout, Prefix, parse_address
 from meshd.core.state.addresses.successors import successor_of_forgotten
 from meshd.core.state.networks.added_subnets import added_index_count, plan_addition, with_added_subnets
+from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.core.state.networks.request import check_added_subnets, check_labels
 from meshd.core.state.networks.subnets import choose_gateways, parse_subnets
 from meshd.errors import BadRequest, Conflict, Unavailable
-from meshd.features.networks import networks, peer_waits
+from meshd.features.networks import defaults, networks, peer_waits
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import SubnetAsk
 from meshd.model import Grant, HostId, Item, Kind, Network, Subnet
@@ -58,7 +59,11 @@ async def update_network(
     prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
     adds_subnets = not _has_subnets(network, prefixes, wanted.gateways)
     if adds_subnets:
-        await add(cluster, grant_requests, item, prefixes, wanted.gateways)
+        gateways = wanted.gateways
+        if network.driver in LAN_DRIVERS:
+            _, routers = await defaults.read_parent(cluster, parent_of(network))
+            gateways = tuple(map(str, choose_gateways(prefixes, gateways, routers=routers).values()))
+        await add(cluster, grant_requests, item, prefixes, gateways)
     if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
         async with cluster.locks.network_create_lock:
             labels = _updated_labels(
@@ -78,7 +83,8 @@ def _has_subnets(network: Network, prefixes: list[Prefix], gateways: tuple[str, 
     there = {subnet.cidr: subnet.gateway for subnet in network.subnets}
     if not {str(prefix) for prefix in prefixes} <= there.keys():
         return False
-    for prefix, gateway in choose_gateways(prefixes, gateways).items() if gateways else ():
+    current = [parse_address(gateway) for gateway in there.values()]
+    for prefix, gateway in choose_gateways(prefixes, gateways, routers=current).items():
         if str(gateway) != there[str(prefix)]:
             what = (
                 f"network {network.name} already has subnet {prefix}; its gateway is {there[str(prefix)]}, "

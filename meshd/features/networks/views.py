@@ -43,7 +43,8 @@ class NetworkDetail(NetworkShape, frozen=True):
     """A network, as shown by ``meshctl network inspect``.
 
     ``created`` is in Unix seconds. ``heirs`` lists the hosts that inherit a forgotten host's addresses if all
-    earlier owners of those addresses are forgotten too.
+    earlier owners of those addresses are forgotten too. ``warnings`` is present only in the response that
+    creates a network, and only if its settings may not work on this host.
     """
 
     creator: str = ""
@@ -56,6 +57,7 @@ class NetworkDetail(NetworkShape, frozen=True):
     host_access: bool = False
     broadcast: bool = False
     heirs: list[str] = []
+    warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 def all_networks(cluster: Cluster) -> list[NetworkShape]:

@@ -39,7 +39,7 @@ from meshd.system.kernel.firewall.packetwatch import PacketTracer
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay
 from meshd.system.kernel.host.transit import ForwardingSysctls
-from meshd.system.kernel.host.underlay import HostRoute, Underlay
+from meshd.system.kernel.host.underlay import DefaultRoute, HostRoute, Underlay
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from meshd.system.kernel.netlink.watch import KernelEventStream
@@ -294,6 +294,10 @@ class Namespace:
     def routes(self, cluster_mark: str) -> list[HostRoute]:
         """Return the host's routes, except those of this cluster's networks. Raises KernelError."""
         return underlay.read_routes(self._netlink, cluster_mark)
+
+    def default_routes(self) -> list[DefaultRoute]:
+        """Return the next hops of the host's default routes, the preferred one first. Raises KernelError."""
+        return underlay.read_default_routes(self._netlink)
 
     def lacking(self) -> dict[str, str]:
         """Map each device kind or option that this kernel lacks to its feature. Raises KernelError."""

@@ -429,3 +429,23 @@ async def test_host_ends_at_its_own_address_and_not_at_a_floating_one(host, step
             found = host.call(host.kernel.underlay, wanted, MARK)
             facts = host_facts(cluster, found)
     assert found.address == expected
+
+
+def test_default_routes_are_read_in_order_of_preference_from_all_tables(host):
+    route(host, "default", "via", "192.0.2.7", "table", "7")
+    route(host, "default", "dev", "eth1", "metric", "30")
+    route(
+        host, "default", "metric", "20", "nexthop", "via", "192.0.2.254", "nexthop", "via", "198.51.100.254"
+    )
+    route(host, "default", "via", "fe80::1", "dev", "eth1")
+    route(host, "203.0.113.0/24", "via", "192.0.2.9")
+    eth0, eth1 = (host.kernel.lan.parent(name).index for name in ("eth0", "eth1"))
+    assert [
+        (hop.version, hop.device, hop.router and str(hop.router)) for hop in host.kernel.default_routes()
+    ] == [
+        (4, eth0, "192.0.2.254"),
+        (4, eth1, "198.51.100.254"),
+        (4, eth1, None),
+        (6, eth1, "fe80::1"),
+        (4, eth0, "192.0.2.7"),
+    ]

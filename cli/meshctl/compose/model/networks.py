@@ -164,6 +164,7 @@ def check_shared_bridges(client: Client, project: Project, placement: Placement,
 def ensure(client: Client, network: Network) -> Record:
     """Create the cluster's network if it is missing, and return it."""
     found: Record = network.existing or client.post("networks", body=network.request)[1]
+    warn(*found.get("warnings", ()))
     return found
 
 

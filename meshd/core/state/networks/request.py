@@ -7,7 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from meshd import config
-from meshd.core.state.addresses.layout import QUOTED_MAX_CHARS, AddressLayout, Prefix
+from meshd.core.state.addresses.layout import QUOTED_MAX_CHARS, AddressLayout, Ip, Prefix
 from meshd.core.state.networks import allowed, encrypted, kubernetes, routed, switches, vips
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encap import choose_mtu, choose_vni
@@ -160,13 +160,14 @@ def plan_network(
     secret: bytes,
     builtin: bool = False,
     vnis: Mapping[int, str] | None = None,
+    routers: Sequence[Ip] = (),
 ) -> Network:
     """Validate ``request`` and return the record of the new network.
 
     ``networks`` holds the existing networks, and ``hosts`` the facts that each known host has published.
     ``secret`` is the cluster's secret, from which the default IPv6 pool is derived. ``vnis`` describes
     VNIs that something other than a network uses. ``builtin`` is true when the daemon itself creates one of
-    BUILTIN_NAMES.
+    BUILTIN_NAMES. A subnet's default gateway is the first of ``routers`` that lies in it.
 
     A request without subnets gets an IPv4 subnet from the pools, and with ``ipv6`` also an IPv6 one. Raises
     BadRequest, Conflict (name, subnet or VNI in use) or Unavailable (pools exhausted).
@@ -203,7 +204,7 @@ def plan_network(
         broadcast=request.broadcast or (request.driver == "overlay" and needs_broadcast(options)),
     )
     return with_address_plan(
-        network_id, network, prefixes, request.gateways, request.ip_range, request.exclude
+        network_id, network, prefixes, request.gateways, request.ip_range, request.exclude, routers
     )
 
 

@@ -104,11 +104,12 @@ def with_address_plan(
     gateways: Sequence[str] = (),
     ip_range: Sequence[str] = (),
     exclude: Sequence[str] = (),
+    routers: Sequence[Ip] = (),
 ) -> Network:
     """Return ``network`` with its subnets, gateways, ranges and exclusions set. Raises BadRequest."""
     placed = _assign_start_indices(prefixes)
     excluded = _parse_excluded_addresses(prefixes, exclude)
-    chosen = choose_gateways(prefixes, gateways, excluded)
+    chosen = choose_gateways(prefixes, gateways, excluded, routers)
     planned = msgspec.structs.replace(
         network,
         subnets=tuple(Subnet(str(of.prefix), str(chosen[of.prefix]), of.start) for of in placed),
@@ -209,9 +210,9 @@ def _parse_excluded_addresses(prefixes: Sequence[Prefix], texts: Sequence[str]) 
 
 
 def choose_gateways(
-    prefixes: Sequence[Prefix], texts: Sequence[str], excluded: Sequence[Ip] = ()
+    prefixes: Sequence[Prefix], texts: Sequence[str], excluded: Sequence[Ip] = (), routers: Sequence[Ip] = ()
 ) -> dict[Prefix, Ip]:
-    """Return each subnet's gateway: the one in ``texts``, or else its first address that is not excluded."""
+    """Return each subnet's gateway: from ``texts``, else from ``routers``, else its first usable address."""
     chosen: dict[Prefix, Ip] = {}
     for text in texts:
         address, prefix = _parse_address_in_subnets(text, prefixes, "gateway")
@@ -231,7 +232,8 @@ def choose_gateways(
     barred = set(excluded)
     for prefix in prefixes:
         if prefix not in chosen:
-            free = (prefix.network_address + n for n in range(1, min(prefix.num_addresses, EXCLUDE_MAX + 2)))
+            low = (prefix.network_address + n for n in range(1, min(prefix.num_addresses, EXCLUDE_MAX + 2)))
+            free = itertools.chain((ip for ip in routers if ip in prefix), low)
             gateway = next(
                 (ip for ip in free if ip not in barred and not _describe_special_address(ip, prefix)), None
             )

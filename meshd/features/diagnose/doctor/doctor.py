@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from meshd import __version__, shell
+from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.core.swim.members import State
 from meshd.errors import KernelError
 from meshd.features.diagnose.context import CLOCK, DoctorContext
@@ -23,7 +24,7 @@ from meshd.features.hosts import queries
 from meshd.features.hosts.health import collect_alarms
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.hosts.peers import NO_TCP
-from meshd.features.networks import encryption
+from meshd.features.networks import defaults, encryption
 from meshd.model import HostId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import ABSENT, FAIL, OK, WARN, Finding
@@ -176,6 +177,15 @@ def _clock_skew_finding(off: dict[str, float]) -> Finding:
     return Finding("clock", OK, f"within {max(abs(most), 0.1):.1f} s of {len(off)} other hosts")
 
 
+async def check_lan_gateways(cluster: Cluster) -> list[Finding]:
+    """Check the gateways of the macvlan and ipvlan networks against this host's routes and addresses."""
+    warnings: list[str] = []
+    for network in [each for each in cluster.networks.values() if each.driver in LAN_DRIVERS]:
+        parent, routers = await defaults.read_parent(cluster, parent_of(network))
+        warnings += defaults.gateway_warnings(network, parent, routers)
+    return [Finding("gateway", WARN, warning) for warning in warnings]
+
+
 async def _undetected_drift_finding(cluster: Cluster) -> Finding | None:
     """Report a missing kernel object that the daemon has not noticed yet.
 
@@ -198,6 +208,7 @@ async def run_local_checks(doctor: DoctorContext) -> list[Finding]:
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.check_host_reachability(cluster)
     found += await cluster.reconciler.in_kernel_thread(collisions.find_rule_collisions)
+    found += await check_lan_gateways(cluster)
     found += await paused.paused_container_findings(cluster)
     found += [*await check_clock_and_tcp(cluster), *status_warning_findings(cluster, mtu_watch)]
     found += kubernetes.run_node_checks(cluster)

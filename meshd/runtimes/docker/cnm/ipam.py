@@ -17,7 +17,7 @@ from meshd.core.plan.recovered import is_recovered
 from meshd.core.state.addresses.layout import EXCLUDED, AddressLayout, Ip, Prefix, parse_address
 from meshd.core.state.networks.pools import choose_ipv4_subnet, choose_ipv6_subnet
 from meshd.core.state.networks.request import taken_prefixes
-from meshd.core.state.networks.subnets import parse_prefix
+from meshd.core.state.networks.subnets import choose_gateways, parse_prefix
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.endpoints import reserved
@@ -139,7 +139,7 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
         raise NotFound(f"the network that had subnet {pool.subnet} was removed", hint) from None
     length = pool.subnet.prefixlen
     if gateway:
-        given = _choose_gateway(item, pool.subnet, wanted)
+        given = await _choose_gateway(ctx.cluster, item, pool.subnet, wanted)
     # Docker requests each --aux-address before it creates the network. Nothing needs to be reserved, because
     # the new network will exclude that address.
     elif item is None:
@@ -183,10 +183,13 @@ def _parse_requested_address(text: str, subnet: Prefix) -> Ip | None:
     return address
 
 
-def _choose_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
-    """Return the gateway. For a network that does not exist yet, use ``wanted`` or the first address."""
+async def _choose_gateway(cluster: Cluster, item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
+    """Return the gateway. For a network that does not exist yet, use ``wanted`` or the default."""
     if item is None:
-        return wanted or subnet.network_address + 1
+        # Docker has not named the driver or parent yet, but only a LAN's subnet contains a router.
+        hops = await cluster.reconciler.in_kernel_thread(cluster.kernel.default_routes)
+        routers = [hop.router for hop in hops if hop.router]
+        return wanted or choose_gateways([subnet], (), routers=routers)[subnet]
     there = parse_address(_gateway(item, subnet))
     if wanted not in (None, there):
         what = (

@@ -4,6 +4,7 @@ plan/host/ownaddress.py chooses the address.
 """
 
 import ipaddress
+import itertools
 import socket
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -15,7 +16,7 @@ from meshd.core.plan import names
 from meshd.core.plan.host import ownaddress
 from meshd.core.plan.host.ownaddress import AddressCriteria, LocalAddress
 from meshd.core.plan.reserved_numbers import LAN_ADDRESS_PROTOCOL, ROUTE_PROTOCOL
-from meshd.core.state.addresses.layout import Prefix
+from meshd.core.state.addresses.layout import Ip, Prefix
 from meshd.errors import KernelError
 from meshd.model import text_ip
 from meshd.system.kernel.devices import linkdump
@@ -56,6 +57,27 @@ class HostRoute(NamedTuple):
     device: str  # the first one, if the route has several next hops
     via: str = ""  # the gateway, if there is one
     connected: bool = False  # the kernel added the route for an address of the device
+
+
+class DefaultRoute(NamedTuple):
+    """One next hop of a default route."""
+
+    version: int  # the IP version
+    device: int  # the ifindex
+    router: Ip | None  # None if the route has no gateway, as on a point-to-point link
+
+
+def read_default_routes(link: netlink.Netlink) -> list[DefaultRoute]:
+    """Read the default routes of all tables, the main table's first and by metric. Raises KernelError."""
+    found = []
+    for table, family in itertools.product((hostroutes.RT_TABLE_MAIN, 0), (socket.AF_INET, socket.AF_INET6)):
+        routes = hostroutes.read(link, family, table)
+        defaults = [route for route in routes if not route.prefix and route.protocol != ROUTE_PROTOCOL]
+        for route in sorted(defaults, key=lambda route: route.metric):
+            for device, via in zip(route.devices, route.hops or (route.via,), strict=False):
+                router = ipaddress.ip_address(via) if via else None
+                found.append(DefaultRoute(ipaddress.ip_address(route.ip).version, device, router))
+    return [*dict.fromkeys(found)]
 
 
 def read_routes(link: netlink.Netlink, mark: str) -> list[HostRoute]:

@@ -113,6 +113,7 @@ class RouteInfo(NamedTuple):
     protocol: int
     locked: bool = False  # the route's MTU is locked
     mtu: int = 0  # 0 if the route sets none
+    hops: tuple[bytes, ...] = ()  # for a multipath route, the gateway on each of ``devices``, or b""
 
 
 def read(
@@ -135,7 +136,9 @@ def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]
             metrics, devices = frames.nested_attributes(attrs, RTA_METRICS), tuple(_next_hop_ifindexes(attrs))
             locked = bool(frames.parse_uint(metrics.get(RTAX_LOCK)) & 1 << RTAX_MTU)
             mtu = frames.parse_uint(metrics.get(RTAX_MTU))
-            found.append(RouteInfo(ip, prefix, devices, metric, via, source, protocol, locked, mtu))
+            multipath = parse_multipath_hops(attrs.get(RTA_MULTIPATH, b""))
+            hops = tuple(frames.parse_attributes(hop, 0).get(RTA_GATEWAY, b"") for *_, hop in multipath)
+            found.append(RouteInfo(ip, prefix, devices, metric, via, source, protocol, locked, mtu, hops))
     return found
 
 

@@ -2,7 +2,6 @@
 
 import errno
 from ipaddress import ip_network
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -25,6 +24,7 @@ from meshd.features.networks.vxlans import explain_vxlan_error
 from meshd.model import Endpoint, Item, Kind, Network, Removed, Subnet, Version
 from meshd.system.kernel.devices.vxlans import ForeignVxlan
 from tests.support.cluster import BOOT
+from tests.support.lan import FakeLan
 from tests.support.world import World, attach, unsigned
 
 
@@ -329,7 +329,7 @@ async def test_two_networks_that_two_halves_of_a_cluster_made_of_one_lan_are_an_
     one, two = world.hosts
     world.cut_off.add(two.me)
     for host, name in ((one, "red"), (two, "blue")):
-        host.kernel.lan = SimpleNamespace(supports=lambda kind: True)
+        host.kernel.lan = FakeLan(host)
         await create_network(host, NetworkRequest(name, "macvlan", ("192.0.2.0/24",)))
         ConflictWatch(host).check()
         assert not host.alarms

@@ -3,7 +3,6 @@
 import json
 import re
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -18,6 +17,7 @@ from meshd.core.state.networks.request import OPTIONS
 from meshd.errors import MeshdError
 from tests.support.applying import apply
 from tests.support.composehosts import MemoryClient
+from tests.support.lan import FakeLan
 from tests.support.world import World
 from tests.unit.runtimes.docker.dockerd import Engine
 
@@ -123,7 +123,7 @@ CASES = [
 async def host(monkeypatch):
     monkeypatch.setattr(networks, "inspect", lambda *_: {})
     (made,) = World(1).hosts
-    made.kernel.lan = SimpleNamespace(supports=lambda driver: True)
+    made.kernel.lan = FakeLan(made)
     return made
 
 

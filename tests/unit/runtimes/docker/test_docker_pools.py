@@ -1,5 +1,7 @@
 """What Docker does with a pool that overlaps a route of its host: it asks for another, as long as it is given one."""
 
+from ipaddress import ip_address
+
 import pytest
 from msgspec.structs import replace
 
@@ -7,6 +9,7 @@ from meshd.errors import Conflict
 from meshd.model import text_ip
 from meshd.runtimes.docker.cnm.plugin import PoolRequestLoopDetector
 from meshd.runtimes.docker.cnm.protocol import RequestPool, RequestPoolResponse
+from meshd.system.kernel.host.underlay import DefaultRoute
 from tests.support.world import World
 from tests.unit.runtimes.docker.dockerd import EP, EP2, GATEWAY, NET, NET2, Engine, blue, site
 
@@ -89,6 +92,17 @@ async def test_who_names_no_gateway_gets_the_networks():
     engine = await site(gateways=("10.1.0.9",))
     asked = {"PoolID": engine.pools[NET, 4], "Options": GATEWAY}
     assert (await engine.well("IpamDriver.RequestAddress", asked))["Address"] == "10.1.0.9/20"
+
+
+@pytest.mark.parametrize(
+    ("subnet", "gateway"), [("10.44.0.0/24", "10.44.0.254/24"), ("10.45.0.0/24", "10.45.0.1/24")]
+)
+async def test_a_new_pool_that_contains_the_hosts_router_gets_it_as_gateway(subnet, gateway):
+    engine = Engine(World().hosts[0])
+    engine.cluster.kernel.default_hops = [DefaultRoute(4, 2, ip_address("10.44.0.254"))]
+    pool = await engine.well("IpamDriver.RequestPool", {"Pool": subnet})
+    asked = {"PoolID": pool["PoolID"], "Options": GATEWAY}
+    assert (await engine.well("IpamDriver.RequestAddress", asked))["Address"] == gateway
 
 
 @pytest.mark.parametrize(("v6", "free"), [(False, "10.1.16.0/20"), (True, "fd00:1:0:1::/64")])
