@@ -106,8 +106,9 @@ def test_a_second_address_works_after_the_remedy(operator, address):
     ip = address.partition("/")[0]
     add = f"address add {address} dev eth0" + " nodad" * (":" in ip)
     wires.batch(containers[1].ns, [add])
-    advice = trace(one, "web", ip)["remedy"]
-    assert advice.partition("; ")[2] in two.meshctl("trace", ip, "web").stderr
+    advice = trace(one, "web", ip)["steps"][-1]["remedy"]
+    assert advice in one.meshctl("trace", "web", ip).stdout
+    assert advice in two.meshctl("trace", ip, "web").stderr
     if ":" not in ip:
         wires.batch(containers[1].ns, [f"route add {containers[0].v4} dev eth0 src {ip}"])
         assert trace(two, "db", "web")["verdict"].endswith(f"--opt vip={ip}")

@@ -20,7 +20,7 @@ from meshd.core.swim.members import State
 from meshd.errors import Conflict, NotFound
 from meshd.features.diagnose.checks.host_checks import AWAY
 from meshd.features.diagnose.context import TraceContext
-from meshd.features.diagnose.facts import End, Seen, Survey
+from meshd.features.diagnose.facts import End, Seen, Step, Survey
 from meshd.features.diagnose.faults import Cause, Fault
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.diagnose.trace import absent
@@ -248,9 +248,9 @@ async def _resolve_external_source(context: TraceContext, request: TraceRequest)
     hint = "meshctl endpoint ls lists them"
     if client:
         hint += "; for a client outside the cluster, trace to a host's cluster address with --port"
-        for network in filter(meshd_assigns_all_addresses, cluster.networks.values()):
-            if network_contains_ip(network, client):
-                hint += _second_address_advice(network, client)
+        for network in cluster.networks.values():
+            if warning := second_address_warning(network, client):
+                hint += f"; {warning.detail}: {warning.remedy}"
     raise NotFound(f"no endpoint {request.source[:80]!r}", removal_hint or hint)
 
 
@@ -503,24 +503,25 @@ def _external_access_fault(tables: Tables, source: EndpointId, ip: bytes) -> Fau
                 detail, remedy = add_missing_record_caveat(
                     tables, f"no endpoint on {name} has the address {address}", listing
                 )
-                return Fault(Cause.RULES, detail, "", remedy + _second_address_advice(network, ip))
+                return Fault(Cause.RULES, detail, "", remedy)
     if network.internal:
         detail = f"network {name} is internal: nothing leaves it"
         return Fault(Cause.RULES, detail, "", f"attach {endpoint.name} to another network too")
     return None
 
 
-def _second_address_advice(network: Network, ip: bytes) -> str:
-    """Continue a remedy with advice for an address of the network that a container may have given itself."""
+def second_address_warning(network: Network, ip: bytes) -> Step | None:
+    """Advise vip= for an address that no endpoint has, if a container may have given it to itself."""
     address = text_ip(ip)
     is_gateway = address in (subnet.gateway for subnet in network.subnets)
-    if is_gateway or ip in vips.packed_vips(network) or is_multicast_or_broadcast(network, ip):
-        return ""
+    is_reserved = is_gateway or ip in vips.packed_vips(network) or is_multicast_or_broadcast(network, ip)
+    if is_reserved or not meshd_assigns_all_addresses(network) or not network_contains_ip(network, ip):
+        return None
     listed = ",".join(filter(None, (network.options.get(vips.OPTION), address)))
     subnets = " ".join(f"--subnet {subnet.cidr}" for subnet in network.subnets)
-    return (
-        f"; if a container has added {address} itself, as keepalived does, meshd drops its packets: "
-        + recreate_advice(network, f"{subnets} --opt {vips.OPTION}={listed}")
+    detail = f"if a container has added {address} itself, as keepalived does, meshd drops its packets"
+    return Step(
+        "vip", "warn", detail, "", recreate_advice(network, f"{subnets} --opt {vips.OPTION}={listed}")
     )
 
 

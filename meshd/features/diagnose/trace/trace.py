@@ -143,6 +143,10 @@ async def _examine_paths(
 ) -> list[Finding]:
     """Examine the paths that the packets take, in their order."""
     if trace.barred is not None:
+        network = trace.cluster.networks.get(trace.network or b"")
+        ip = targets.parse_packed_address(trace.target.ip)
+        if network and ip and not trace.target.id and (vip := targets.second_address_warning(network, ip)):
+            return [trace.barred, vip]
         return [trace.barred]
     if trace.network is not None and trace.to_group:
         return [*multicast.diagnose(trace, trace.network)]

@@ -73,7 +73,7 @@ def test_a_route_without_a_device_is_described_in_whole_words():
 async def test_an_unknown_address_at_either_end_needs_vip(options, address, advised):
     host = await cluster(options=options)
     advice = f"`--subnet 10.1.0.0/24 --subnet fd01::/64 --opt {advised}` added"
-    assert (await trace(host, TraceRequest("node1", address))).remedy.endswith(advice)
+    assert (await trace(host, TraceRequest("node1", address))).steps[-1].remedy.endswith(advice)
     with pytest.raises(NotFound) as error:
         await ends(host, address, "node1")
     assert error.value.hint.endswith(advice)
