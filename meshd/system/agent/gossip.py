@@ -25,7 +25,7 @@ from meshd.model import Address, HostId
 from meshd.system.agent import sockets, wakeups
 from meshd.system.agent.watchdog import Heartbeat
 from meshd.system.kernel.netlink import eventfilter
-from meshd.system.kernel.netlink.netlink import enlarge_receive_buffer
+from meshd.system.kernel.netlink.netlink import enlarge_receive_buffer, enlarge_send_buffer
 
 log = structlog.get_logger()
 
@@ -59,6 +59,8 @@ def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
         raise ConfigError(f"gossip.bind: {problem}", hint) from None
     if kind == socket.SOCK_DGRAM:
         enlarge_receive_buffer(sock, UDP_BUFFER_BYTES)
+        # A datagram for a silent host on the LAN stays in the send buffer for three seconds, until ARP fails.
+        enlarge_send_buffer(sock, UDP_BUFFER_BYTES)
     return sock
 
 

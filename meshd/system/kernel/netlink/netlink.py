@@ -49,8 +49,8 @@ def enlarge_receive_buffer(sock: socket.socket, receive_bytes: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
 
 
-def _enlarge_send_buffer(sock: socket.socket, send_bytes: int) -> None:
-    """Make room for one datagram of this size. In a user namespace, the size is capped at wmem_max."""
+def enlarge_send_buffer(sock: socket.socket, send_bytes: int) -> None:
+    """Set the size of a socket's send buffer. In a user namespace, the size is capped at wmem_max."""
     try:
         sock.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, send_bytes)
     except PermissionError:
@@ -182,7 +182,7 @@ class Netlink:
             answers = _BatchReplies(first, first + len(batch))
             try:
                 if whole and len(data) > config.NETLINK_BATCH_BYTES:
-                    _enlarge_send_buffer(self._sock, len(data))
+                    enlarge_send_buffer(self._sock, len(data))
                 self.send(data)
                 while not answers.add(self._receive()) and 0 not in answers.errors:
                     pass
