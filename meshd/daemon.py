@@ -149,7 +149,7 @@ async def _serve(
         if any(cluster.store.live(Kind.DOCKER_NETWORK)):
             await features.docker.reserve_aux_addresses()
         api = await server.open_api_server(
-            daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api")
+            daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api"), daemon.cluster.peers
         )
         await nursery.start(api.serve)
         if cluster.settings.metrics.listen:

@@ -14,6 +14,7 @@ class MeshdError(Exception):
 
     # A stable, kebab-case identifier for programs.
     code = "failed"
+    partial = False  # set if the request may have made some of its changes before it failed
 
     def __init__(
         self,

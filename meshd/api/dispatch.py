@@ -1,6 +1,7 @@
 """Finds a request's route, checks that the caller may use it, and writes the audit log."""
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -10,6 +11,7 @@ import trio
 
 from meshd.errors import Forbidden, MeshdError, NotFound
 from meshd.features.base import Feature, load_routes
+from meshd.system.agent.peers import PeerTransports
 from meshd.system.http.body import decode
 from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.errors import WrongMethod
@@ -19,9 +21,20 @@ from meshd.system.process.ondemand import DeferredHandlers
 
 
 class ApiDispatcher:
-    """Serves the routes of ``features``. ``handle`` is the handler for http.Server."""
+    """Serves the routes of ``features``. ``handle`` is the handler for http.Server.
 
-    def __init__(self, features: Sequence[Feature], access: AccessPolicy, *, log: Any = None) -> None:
+    With ``peers``, a request that names an unknown object is retried after a sync with other hosts.
+    """
+
+    def __init__(
+        self,
+        features: Sequence[Feature],
+        access: AccessPolicy,
+        peers: PeerTransports | None = None,
+        *,
+        log: Any = None,
+    ) -> None:
+        self._peers = peers
         self._by_resource: dict[str, list[tuple[Feature, Route | DeferredHandlers[Route]]]] = {}
         for feature in features:
             for entry in feature.routes:
@@ -60,7 +73,8 @@ class ApiDispatcher:
 
         try:
             self._authorise(route, request)
-            response = await route.answer(feature_of[route], RequestContext(request, path_value))
+            answer = partial(route.answer, feature_of[route], RequestContext(request, path_value))
+            response = await (self._peers.retry_if_behind(answer) if self._peers else answer())
         except MeshdError as error:
             write_audit_log(error.code, error.what)
             raise

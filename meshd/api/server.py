@@ -11,6 +11,7 @@ import trio
 from meshd.api.dispatch import ApiDispatcher
 from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.features.base import Feature
+from meshd.system.agent.peers import PeerTransports
 from meshd.system.agent.watchdog import Heartbeat
 from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.listen import open_listeners
@@ -30,6 +31,7 @@ async def open_api_server(
     run_dir: Path,
     passed: Sequence[socket.socket] = (),
     loop: Heartbeat | None = None,
+    peers: PeerTransports | None = None,
 ) -> ApiServer:
     """Listen on the sockets that systemd ``passed`` for the API, or else at ``run_dir``/api.sock.
 
@@ -44,7 +46,7 @@ async def open_api_server(
     group = readers if readers in mine or os.geteuid() == 0 else None
     standing = open_listeners(str(run_dir / SOCKET_NAME), SOCKET_MODE, group, passed)
     server = Server(
-        ApiDispatcher(features, access).handle,
+        ApiDispatcher(features, access, peers).handle,
         access.may_use_api,
         body_max_bytes=BODY_MAX_BYTES,
         larger_body=lambda peer, path: APPLY_MAX_BYTES * (path == "/v1/apply" and access.may_change(peer)),

@@ -28,7 +28,9 @@ class Site:
         self.world = World(hosts)
         self.cluster = self.world.hosts[0]
         self.log = Log()
-        self.api = ApiDispatcher(self.cluster.api.served, AccessPolicy(OWN, GROUP), log=self.log)
+        self.api = ApiDispatcher(
+            self.cluster.api.served, AccessPolicy(OWN, GROUP), self.cluster.peers, log=self.log
+        )
 
     async def ask(self, method, path, body=None, peer=ROOT):
         """Ask as the HTTP server does, errors turned into answers; returns (status, document)."""

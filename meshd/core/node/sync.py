@@ -6,6 +6,7 @@ After the stream's handshake, the opener (O) and the responder (R) send these me
   O: SyncOpen              R: SyncOpen            (the larger bucket count is used)
   O: Buckets... Done       R: Stamps... Done      (what R holds in the buckets that differ)
   O: News... Want... Done  R: News... Done        (each now holds the union)
+If the digests in SyncOpen are equal, the opener sends no Buckets, and so only Done messages follow.
 This module does no I/O: agent/streams.py or the simulator delivers the messages.
 """
 
@@ -66,7 +67,8 @@ class SyncSession:
                     raise WireError("bucket-count")
                 if self._is_opener:
                     self._phase = "stamps"
-                    yield from repair.bucket_hash_messages(self._store, self._bucket_count)
+                    if message.digest != self._store.digest:
+                        yield from repair.bucket_hash_messages(self._store, self._bucket_count)
                     yield Done()
                 else:
                     self._phase = "buckets"

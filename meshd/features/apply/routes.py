@@ -122,6 +122,7 @@ async def _execute_changes(run: ManifestRunState) -> list[str]:
             await step()
     except MeshdError as error:
         error.what = f"{error.cause}; the file may have been applied in part"
+        error.partial = True
         again = "apply the file again to finish; --dry-run shows what is left"
         error.hint = f"{error.hint}; then {again}" if error.hint else again
         raise

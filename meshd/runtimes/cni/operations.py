@@ -123,7 +123,9 @@ class CniRequestHandler:
                 return await operation(self._ctx, call, config)
             with trio.CancelScope() as self._adding[owner]:
                 try:
-                    return await operation(self._ctx, call, config)
+                    return await self.cluster.peers.retry_if_behind(
+                        lambda: operation(self._ctx, call, config)
+                    )
                 finally:
                     del self._adding[owner]
         message = "a DEL for the same interface arrived in the meantime; this attempt was rolled back"

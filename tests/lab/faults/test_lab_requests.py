@@ -183,3 +183,16 @@ def test_the_only_peer_learns_of_a_leave_although_the_first_announcement_is_lost
         assert {each["name"]: each["state"] for each in one.get("members")}["host2"] == "left"
     finally:
         lab.down()
+
+
+def test_attach_finds_a_new_network_although_its_gossip_is_lost(tmp_path: Path) -> None:
+    lab = Lab.up(2, tmp_path / "lab")
+    try:
+        one, two = lab.hosts
+        together(one, two)
+        namespace = lab.container("web")
+        drop(two, "udp dport 7947 udp length > 180 drop")  # only probes pass
+        one.json("network", "create", "blue")
+        assert two.json("attach", "blue", "--netns", f"/run/netns/{namespace}")["network"] == "blue"
+    finally:
+        lab.down()

@@ -5,6 +5,7 @@ method's name in front of the message.
 """
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -144,7 +145,8 @@ class CnmApi:
                 what = f"uid {request.peer.uid} may not use this socket"
                 raise Forbidden(what, "only dockerd, running as root, may use it")
             ask = cnm.EmptyBody() if method.form is cnm.EmptyBody else decode(request.body, method.form)
-            answer = await reclaim_and_retry(self._ctx.endpoint_ctx, lambda: method.call(self._ctx, ask))
+            attempt = partial(reclaim_and_retry, self._ctx.endpoint_ctx, lambda: method.call(self._ctx, ask))
+            answer = await self._ctx.cluster.peers.retry_if_behind(attempt)
             self._pools.answered(ask, answer)
         except MeshdError as error:
             record(error.code, error.what)

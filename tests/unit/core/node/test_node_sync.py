@@ -91,9 +91,9 @@ def test_duplicate_sync_messages_are_answered_once():
     assert want.keys == (theirs.key,)
 
 
-def test_sync_of_equal_stores_transfers_no_records():
+def test_sync_of_equal_stores_transfers_no_records_or_bucket_hashes():
     same = dict.fromkeys(range(3000), 1)
-    assert run(filled(same), filled(same)) < 12
+    assert run(filled(same), filled(same)) == 6  # SyncOpen and two Done messages each way
 
 
 @pytest.mark.parametrize(

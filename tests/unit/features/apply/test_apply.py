@@ -4,7 +4,8 @@ import threading
 
 import pytest
 
-from meshd.errors import Unavailable
+from meshd.core.state.networks.request import NetworkRequest
+from meshd.errors import NotFound, Unavailable
 from meshd.features.networks import networks, removal
 from meshd.features.policy.explain import judging
 from meshd.features.policy.manifest import section
@@ -354,6 +355,20 @@ async def test_an_interrupted_apply_says_so_and_a_second_run_finishes_it(site, m
     assert answer["error"] == "the disk is full; the file may have been applied in part"
     await site.apply(NEW, prune=True)
     assert not changes(await site.apply(NEW, prune=True))
+
+
+async def test_apply_that_failed_in_part_is_not_repeated_like_a_request_for_an_unknown_name(
+    site, monkeypatch
+):
+    async def failing(*_):
+        raise NotFound("the network has been removed")
+
+    monkeypatch.setattr(site.cluster.disk, "commit", failing)
+    site.world.gossip = False
+    await networks.create_network(site.world.hosts[1], NetworkRequest(name="unheard"))
+    _, answer = await site.ask("POST", "/v1/apply", file(BLUE))
+    assert "applied in part" in answer["error"]
+    assert site.cluster.networks.named("unheard") is None
 
 
 async def test_reject_is_switched_by_a_file_and_by_the_command_and_excludes_audit(site):
