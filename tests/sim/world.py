@@ -228,11 +228,18 @@ class World:
     def _connects(self, host, other):
         return self.passes(host, other) and self.passes(other, host)
 
+    def _is_paused(self, host):
+        return host.asleep_until > self.now
+
+    def _carry_stream(self, host, messages, receive):
+        """Call ``receive`` once a stream's messages have reached a host."""
+        self.at(self._delay(), receive)
+
     def _answers(self, host, other):
         return (
             other is not None
             and other.node is not None
-            and other.asleep_until <= self.now
+            and not self._is_paused(other)
             and self._connects(host, other)
             and self._greets(host, other)
         )
@@ -269,7 +276,7 @@ class World:
             replies = [reply for message in messages for reply in ends[to.n].receive(message)]
             self._drain(to)
             if replies:
-                self.at(self._delay(), lambda: carry(back, to, replies))
+                self._carry_stream(back, replies, lambda: carry(back, to, replies))
             if to is host and ends[host.n].finished:
                 ended(True)
 

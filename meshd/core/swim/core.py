@@ -113,6 +113,8 @@ class Swim:
             self._outbox.events.append(events.WildClaim(item.id, item.version.incarnation))
         elif item.id != self.me:
             self._peer_states.apply_record(item, now)
+            if self._sweep.partition_ended(self.members[item.id]):
+                self._resume_after_partition(now)
         else:
             result = self._own_claim.evaluate_own_record(item, now)
             self._handle_own_claim_result(result, item.version.incarnation, facts=item.body)
@@ -281,6 +283,16 @@ class Swim:
         self._peer_states.extend_suspicions(late_s)
         self.health.adjust(health.PAUSED)
         self._outbox.events.append(events.Paused(late_s))
+
+    def _resume_after_partition(self, now: float) -> None:
+        """Return to the normal probe rate, and drop the probes that the partition may have swallowed.
+
+        The health score would need 45 seconds to recover by itself. Meanwhile, this host would be slow to
+        notice a crash, and to repair the updates that it has missed, because probes carry the digests.
+        """
+        self.health.score = 0
+        self._prober.cancel(now)
+        self._sweep.cancel()
 
     def _handle_own_claim_result(
         self, result: ClaimResult, incarnation: int, accuser: HostId | None = None, facts: Body = None

@@ -14,7 +14,7 @@ member do not believe the sweep's verdict on it (verdicts.py).
 import math
 
 from meshd.core.swim.events import StreamProbe
-from meshd.core.swim.members import Member, MemberTable
+from meshd.core.swim.members import Member, MemberTable, State
 from meshd.core.swim.outbox import Outbox
 from meshd.core.swim.overload import OverloadDetector
 from meshd.messages import PingReq
@@ -45,6 +45,7 @@ class PartitionSweep:
         self._helpers: list[HostId] = []  # the members that have answered directly
         self._rounds = 0
         self._began = -math.inf
+        self._lost: set[HostId] = set()  # the members that sweeps have declared failed since the last reunion
         self.deadline = math.inf
         """When ``tick`` is due, in monotonic seconds."""
 
@@ -78,6 +79,13 @@ class PartitionSweep:
         if nonce in self._silent:
             self.cancel()
 
+    def partition_ended(self, member: Member) -> bool:
+        """Return whether ``member`` is the first to come back of those that sweeps have declared failed."""
+        if member.id not in self._lost or member.state is not State.ALIVE:
+            return False
+        self._lost.clear()
+        return True
+
     def tick(self, now: float) -> tuple[list[tuple[HostId, int]], list[Member]]:
         """End a round. Return the (target, nonce) pairs of the next pings, and the members that are lost."""
         for nonce, member in list(self._silent.items()):
@@ -88,6 +96,7 @@ class PartitionSweep:
                 self._silent.pop(nonce, None)  # its silence proves nothing
         if self._rounds == ROUNDS or not self._silent:
             lost = list(self._silent.values())
+            self._lost.update(member.id for member in lost)
             self.cancel()
             return [], lost
         pings = [(member.id, nonce) for nonce, member in self._silent.items()]

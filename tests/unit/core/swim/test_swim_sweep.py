@@ -7,6 +7,7 @@ from swim_net import DIGEST, EPOCH, Driven, claim, host_id
 from meshd.core.swim.events import StreamProbe
 from meshd.core.swim.sweep import CAPABILITY, MEMBERS_MAX, PROMPT_ROUNDS, ROUND_S, ROUNDS
 from meshd.messages import Ack, IndirectAck, Nack, Ping, PingReq, Restarting, View
+from meshd.model import Rank
 
 PEERS = 9
 SWEEP_S = ROUNDS * ROUND_S + 0.01
@@ -93,3 +94,31 @@ def test_overload_lengthens_the_sweep():
     host.swim.overload.delayed(host.now)
     assert survivors(host, peers) == peers
     assert survivors(host, peers) == []
+
+
+def test_only_the_first_return_of_a_lost_member_restores_the_health_score():
+    host, peers = after_failed_probe()
+    first, second, third = peers[:3]
+    assert not survivors(host, peers)
+    host.observe(claim(PEERS + 1))  # a new member
+    host.observe(claim(first, EPOCH + 1, Rank.FAILED))
+    assert host.swim.health.score > 0
+    host.observe(claim(second, EPOCH + 1))
+    assert host.swim.health.score == 0
+    host.swim.health.adjust(1)
+    host.observe(claim(third, EPOCH + 1))
+    assert host.swim.health.score == 1
+
+
+def test_return_of_a_lost_member_cancels_the_running_sweep():
+    host, _ = after_failed_probe(MEMBERS_MAX + 50)
+    host.run(SWEEP_S)
+    host.sends.clear()
+    while len(host.sent(Ping)) < 40:  # until the next sweep has begun
+        host.step()
+    peers = range(1, MEMBERS_MAX + 51)
+    lost = next(n for n in peers if host.state(n) == "failed")
+    host.observe(claim(lost, EPOCH + 1))
+    host.sends.clear()
+    host.run(ROUND_S + 0.01)
+    assert len(host.sent(Ping)) <= 2  # an ordinary probe, and a ping to a failed member
