@@ -200,7 +200,8 @@ class History:
 
     def could_grant(self, owner, host):
         ours, theirs = host.cluster, owner.cluster
-        if ours.store.digest != theirs.store.digest or not self.lan.reached(host.daemon, owner.address):
+        in_step = ours.store.digest == theirs.store.digest and self.network in ours.networks
+        if not (in_step and self.lan.reached(host.daemon, owner.address)):
             return False
         space = AddressLayout.of(ours.store.get(Kind.NETWORK, self.network)).spaces[0]
         free = {each.owner: each.free for each in free_space_by_owner(space, theirs.grants, theirs.usage)}

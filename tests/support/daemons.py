@@ -203,7 +203,9 @@ class Daemon:
                 keyring=files.keyring, boot_id=boot_id, incarnation=wall_ms(), wall_ms=wall_ms,
                 wall_offset_s=WALL_S, operator=files.operator, transport=self._connect,
             )  # fmt: skip
-        self._api = ApiDispatcher(self.cluster.api.served, AccessPolicy(OWN, GROUP), log=Log())
+        self._api = ApiDispatcher(
+            self.cluster.api.served, AccessPolicy(OWN, GROUP), self.cluster.peers, log=Log()
+        )
 
     def _connect(self, node, cluster):
         node.use_seeds(self._files.seeds)
