@@ -14,6 +14,7 @@ from meshd.core.state import compose, pods
 from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.labels import DOCKER_IFNAME
 from meshd.core.state.names import name_and_aliases
+from meshd.core.state.networks.vips import packed_vips
 from meshd.features.diagnose.stopped import StoppedContainer
 from meshd.features.flows.shapes import Called, Party, PartyKind
 from meshd.features.services.model import lanspec
@@ -78,6 +79,7 @@ class Ends:
         self._publishers: dict[HostId, list[EndpointId]] = defaultdict(list)
         self._lan_addresses: set[bytes] = set()
         self._published_backends: set[EndpointId] = set()
+        self._vips: set[tuple[NetworkId, bytes]] = set()
         self._stopped: dict[tuple[str, str], End] = {}
         self._ambiguous: set[str] = set()  # the names that several containers have
         self._described: dict[bytes, End] = {}
@@ -104,6 +106,7 @@ class Ends:
             addresses = {host.vtep, *host.addresses, *host.nic_addresses}
             self._host_at |= dict.fromkeys(addresses - self._lan_addresses, id_)
         for id_, network in self.networks.items():
+            self._vips.update((id_, ip) for ip in packed_vips(network))
             for subnet in network.subnets if network.driver in BRIDGED_DRIVERS else ():
                 prefix = ip_network(subnet.cidr)
                 self._subnets[id_].append((prefix[0].packed, prefix[-1].packed))
@@ -130,6 +133,8 @@ class Ends:
             return self.of(id_)
         text = text_ip(ip)
         shown = self.network_names[network]
+        if (network, ip) in self._vips:  # no record says which endpoint has it
+            return End(Party("endpoint", text, shown), frozenset([text]), text, tracked=True)
         if self.is_on(network, ip):
             return self._stopped.get((shown, text)) or End(
                 Party("unknown", text, shown), frozenset([text]), text

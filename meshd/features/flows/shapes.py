@@ -18,7 +18,8 @@ class Party(msgspec.Struct, frozen=True):
 
     The kind "compose" stands for the containers of a Compose service, and its ``name`` is PROJECT/SERVICE.
     For "outside" and "unknown", ``name`` is an address. An unknown address is within the network, but belongs
-    to no endpoint. ``project`` is a Compose project or a pod's namespace. ``stopped`` is true if the address
+    to no endpoint. A virtual address (``--opt vip=``) is an "endpoint" that has the address as its name.
+    ``project`` is a Compose project or a pod's namespace. ``stopped`` is true if the address
     or name is that of a stopped container. The kind "name" is any other DNS name that did not resolve.
     """
 

@@ -13,10 +13,13 @@ from meshd.features.policy.enforce.connections import existing_ports
 from tests.support import tracked
 from tests.support.lab_services import SPREAD_S, set_br_netfilter, site_in
 from tests.support.policy_bridge import TCP_REPAIR
-from tests.support.sockets import Server, both_ends, connect, entered, exchange, listen
+from tests.support.sockets import Server, answers, both_ends, connect, entered, exchange, listen
 
 CLEANED_S = 90
 VANISHING_PORT = 81
+FORWARDED_TO_VIP = """table ip theirs {
+    chain forwarded { type nat hook prerouting priority dstnat; tcp dport 9000 dnat to 10.70.0.240:8000; }
+}"""
 
 
 def clean_up_after_an_hour(host):
@@ -61,8 +64,12 @@ def test_dead_connections_are_deleted_and_idle_ones_keep_working(lab2, new_netwo
     with site_in(lab2, attach) as site, ExitStack() as stack:
         web = site.backend(two, network, "--publish", "9080:8000", "--publish", f"9081:{VANISHING_PORT}")
         near, far, gone = (attach(host, network) for host in (two, one, one))
+        lan_address = wires.address(200)
         service = site.create(
-            network, ports=["80:8000", str(VANISHING_PORT)], published=["8080:80", "8081:81"]
+            network,
+            ports=["80:8000", str(VANISHING_PORT)],
+            published=["8080:80", "8081:81"],
+            lan_addresses=[lan_address],
         )
         two.json(
             "policy", "allow", network, "--from", "*", "--to", web.name, "--port", "8000", "--port", "81"
@@ -72,7 +79,8 @@ def test_dead_connections_are_deleted_and_idle_ones_keep_working(lab2, new_netwo
         two.start()  # copies the timeout at once
         listener = stack.enter_context(listen(web.ns, VANISHING_PORT))
         stack.enter_context(closing(Server(one.ns, "outside")))
-        paths = []
+        wait_for("the LAN address", SPREAD_S, lambda: answers(lab2.lan, lan_address, 8080))
+        paths = [(ns, lan_address, 8080) for ns in (lab2.lan, near.ns, far.ns)]
         for version, own, shared in zip((4, 6), (web.v4, web.v6), service["ips"], strict=True):
             entry_host, home = (wires.address(number, version) for number in (1, 2))
             paths += [(lab2.lan, entry_host, 8080), (lab2.lan, home, 8080), (lab2.lan, home, 9080)]
@@ -103,5 +111,41 @@ def test_dead_connections_are_deleted_and_idle_ones_keep_working(lab2, new_netwo
         wait_for("the clean-up", CLEANED_S, lambda: not dead())
         assert listed_as_open() == 0
         assert tracked.entries(two.ns).keys() >= alive
+        for each in idle:
+            exchange(each)
+
+
+def test_idle_connections_of_virtual_and_link_local_addresses_are_kept(lab2, new_network, attach):
+    host = lab2.hosts[0]
+    set_br_netfilter(lab2, False)
+    vips = ("10.70.0.240", "fd70::f0")
+    subnets = ("--subnet", "10.70.0.0/24", "--subnet", "fd70::/64")
+    network = new_network("-d", "bridge", *subnets, "--opt", f"vip={','.join(vips)}")
+    db, app = attach(host, network), attach(host, network)
+    wires.ip("-n", db.ns, "address", "add", f"{vips[0]}/24", "dev", "eth0")
+    for address in (vips[1], "fe80::db"):
+        wires.ip("-n", db.ns, "address", "add", f"{address}/64", "dev", "eth0", "nodad")
+    host.json("policy", "isolate", network, "--select", app.name)
+    host.run("nft", FORWARDED_TO_VIP)
+    with ExitStack() as stack:
+        stack.callback(host.run, "nft", "delete table ip theirs")
+        stack.enter_context(closing(Server(db.ns, "db")))
+        paths = [*((app.ns, vip, 8000) for vip in vips), (lab2.lan, wires.address(1), 9000)]
+        idle = [stack.enter_context(connect(*path)) for path in paths]
+        with entered(app.ns):
+            idle.append(stack.enter_context(socket.create_connection(("fe80::db%eth0", 8000), CLEANED_S)))
+        for each in idle:
+            exchange(each)
+        callees = [each["to"] for each in host.get("flows", network=network)["flows"]]
+        assert {each["kind"] for each in callees if each["name"] in vips} == {"endpoint"}
+
+        with entered(host.ns):
+            ports = tuple(existing_ports())
+        alive = {each for each in tracked.entries(host.ns) if each.key.startswith(ports)}
+        tracked.prefill(host.ns, "open_in4", db.port, 1)  # a vanished client, which shows the clean-up
+        (dead,) = (each for each in tracked.entries(host.ns).keys() - alive if each.key.startswith(ports))
+        clean_up_after_an_hour(host)
+        wait_for("the clean-up", CLEANED_S, lambda: dead not in tracked.entries(host.ns))
+        assert tracked.entries(host.ns).keys() >= alive
         for each in idle:
             exchange(each)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from typing import NamedTuple
 
 from meshd.core.plan.elements import IFNAME_BYTES, SetElementKey
+from meshd.core.plan.firewall_elements import LINK_LOCAL
 from meshd.features.policy.nftables.portroles import ROLE_SETS
 from meshd.features.policy.nftables.reusedports import LINGER_S
 from meshd.features.policy.nftables.tracking import HALF_CLOSED, HALF_CLOSED_S, IDLE_S, LASTING, LASTING_MAX
@@ -104,7 +105,8 @@ def _is_dead(key: bytes, left_s: float, mark_left_s: float | None, known: Surrou
         return False
     if idle_s > min(known.ended.get(peer, IDLE_S), known.ended.get(port, IDLE_S)):
         return True
-    is_routed = port in known.routed and (peer not in known.neighbours or peer in known.routed[port])
+    is_neighbour = peer in known.neighbours or peer.startswith(LINK_LOCAL)
+    is_routed = port in known.routed and (not is_neighbour or peer in known.routed[port])
     if not (is_routed or port in known.host_ports):
         return False
     # A connection that has merely outlasted conntrack's timeout still works: its next packet is picked up.

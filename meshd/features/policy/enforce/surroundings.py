@@ -7,8 +7,10 @@ from typing import NamedTuple
 import structlog
 
 from meshd.core.plan import names
+from meshd.core.plan.elements import IFNAME_BYTES
 from meshd.core.state.networks.allowed import FORWARDING, effective_permissions
 from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.networks.vips import packed_vips
 from meshd.errors import KernelError
 from meshd.features.policy.enforce.connections import pack_port_name
 from meshd.features.policy.enforce.eviction import Surroundings
@@ -21,7 +23,7 @@ log = structlog.get_logger()
 
 ENDED_KEPT_S = 3600  # long enough for several clean-ups
 _CLOCK_ERROR_S = 2.0
-_KEY = b"%b%b%b\0\0%b\0\0"  # bridge port, peer, own port, peer's port
+_KEY = b"%b%b\0\0%b\0\0"  # a key after its bridge port: peer, own port, peer's port
 
 
 class EndedEndpoint(NamedTuple):
@@ -61,12 +63,13 @@ def collect_surroundings(
         neighbours.update(
             ipaddress.ip_address(each.gateway).packed for each in network.subnets if each.gateway
         )
+        neighbours.update(packed_vips(network))
         for id_ in cluster.endpoints.on(network_id):
             endpoint = cluster.endpoints[id_]
             for ip in endpoint.ips:
                 holders[ip] = id_
             # A node's address stands for its NodePorts' clients, and br_netfilter shows them to conntrack.
-            if not (has_pods and endpoint.ifname == host_device):
+            if not (has_pods and cluster.bridge_netfilter and endpoint.ifname == host_device):
                 neighbours.update(endpoint.ips)
     if not cluster.may_delete_unrecorded():
         return Surroundings(pods=pods)
@@ -97,25 +100,26 @@ def _seconds_since_end(cluster: Cluster, ended: EndedEndpoint, holder: EndpointI
     return max(age_s, (cluster.clock.wall_ms() - now.created_ms) / 1000) + _CLOCK_ERROR_S
 
 
-def spare_tracked(known: Surroundings, suspects: dict[bytes, None]) -> None:
-    """Remove the keys of the TCP connections that conntrack has, or all if it cannot be read. Blocks."""
-    ports: dict[bytes, list[bytes]] = {}
-    for port, ips in known.routed.items():
-        for ip in ips:
-            ports.setdefault(ip, [*known.host_ports]).append(port)
+def spare_tracked(suspects: dict[bytes, None]) -> None:
+    """Remove the keys of the TCP connections that conntrack has, or all if it cannot be read. Blocks.
+
+    The endpoint's own address is not compared, because it may be a virtual one that no record shows.
+    """
+    unmatched = {key[IFNAME_BYTES:] for key in suspects}
 
     def spare(original: TcpTuple, reply: TcpTuple) -> None:
         for sent, received in ((original, reply), (reply, original)):
-            own, called, own_port, called_port = sent
+            _, called, own_port, called_port = sent
             peer, _, peer_port, translated_port = received
             # The rules may see a packet before NAT, after it, or between its two translations.
-            for port in ports.get(own, known.host_ports):
-                suspects.pop(_KEY % (port, called, own_port, called_port), None)
-                suspects.pop(_KEY % (port, peer, own_port, peer_port), None)
-                suspects.pop(_KEY % (port, peer, translated_port, peer_port), None)
+            unmatched.discard(_KEY % (called, own_port, called_port))
+            unmatched.discard(_KEY % (peer, own_port, peer_port))
+            unmatched.discard(_KEY % (peer, translated_port, peer_port))
 
     try:
         read_tcp_tuples(spare)
     except KernelError as error:
         log.debug("dead connections cannot be told from idle ones", error=error.what)
-        suspects.clear()
+        unmatched.clear()
+    for key in [key for key in suspects if key[IFNAME_BYTES:] not in unmatched]:
+        del suspects[key]

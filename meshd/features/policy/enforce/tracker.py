@@ -150,7 +150,7 @@ class ConnectionTracker:
         yield from entries_to_evict(
             partial(connections.parse_dumped_set, {**dump, **more}),
             known._replace(ports=connections.existing_ports()),
-            partial(surroundings.spare_tracked, known),
+            surroundings.spare_tracked,
         )
 
     async def _delete_entries(self, entries: Iterator[SetElementKey]) -> None:

@@ -3,12 +3,13 @@
 import msgspec
 import pytest
 
+from meshd.core.plan import names
+from meshd.core.state.networks import kubernetes
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.features.policy.enforce import surroundings
-from meshd.features.policy.enforce.eviction import Surroundings
 from meshd.features.policy.enforce.surroundings import EndedEndpoint, collect_surroundings
 from tests.support.world import World, attach
 
@@ -58,11 +59,21 @@ async def test_conntrack_is_no_evidence_on_a_network_with_a_routing_container(ho
     assert not collect_surroundings(host, (), {}).routed
 
 
+@pytest.mark.parametrize("bridge_netfilter", [False, True])
+async def test_conntrack_is_evidence_about_a_kubernetes_node_only_with_br_netfilter(host, bridge_netfilter):
+    id_, node = next(each for each in host.endpoints.items() if each[1].host != host.me)
+    host.endpoints[id_] = msgspec.structs.replace(node, ifname=names.host(node.network))
+    network = host.networks[node.network]
+    host.networks[node.network] = msgspec.structs.replace(network, options={kubernetes.OPTION: "yes"})
+    host.bridge_netfilter = bridge_netfilter
+    assert (node.ips[0] in collect_surroundings(host, (), {}).neighbours) != bridge_netfilter
+
+
 def test_no_connection_counts_as_dead_if_conntrack_cannot_be_read(monkeypatch):
     def refuse(_take):
         raise KernelError("conntrack")
 
     monkeypatch.setattr(surroundings, "read_tcp_tuples", refuse)
     suspects = {b"key": None}
-    surroundings.spare_tracked(Surroundings(), suspects)
+    surroundings.spare_tracked(suspects)
     assert suspects == {}
