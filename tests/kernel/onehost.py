@@ -6,6 +6,8 @@ import itertools
 import socket
 import time
 
+from msgspec.structs import replace
+
 from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.desired import desired_kernel_state
@@ -32,8 +34,20 @@ def end(n):
 
 
 UNDERLAY = {
-    4: {"here": "192.0.2.1", "friend": "192.0.2.2", "stranger": "192.0.2.9", "prefix": 24},
-    6: {"here": "2001:db8::1", "friend": "2001:db8::2", "stranger": "2001:db8::9", "prefix": 64},
+    4: {
+        "here": "192.0.2.1",
+        "friend": "192.0.2.2",
+        "friend's other": "192.0.2.3",
+        "stranger": "192.0.2.9",
+        "prefix": 24,
+    },
+    6: {
+        "here": "2001:db8::1",
+        "friend": "2001:db8::2",
+        "friend's other": "2001:db8::3",
+        "stranger": "2001:db8::9",
+        "prefix": 64,
+    },
 }
 
 
@@ -45,6 +59,7 @@ def view(family=4, allow="", encrypted=False, **published):
         host: HostFacts(name, ip(UNDERLAY[family][name]), 4789, 1500)
         for host, name in ((ME, "here"), (FRIEND, "friend"))
     }
+    hosts[FRIEND] = replace(hosts[FRIEND], nic_addresses=(ip(UNDERLAY[family]["friend's other"]),))
     endpoints, attachments = {}, {}
     for n, host in ((1, ME), (2, ME), (3, FRIEND)):
         ips = (ip(f"10.77.0.1{n}"), ip(f"fd77::1{n}"))

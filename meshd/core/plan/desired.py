@@ -118,7 +118,7 @@ def merge_network_states(view: View, parts: Mapping[NetworkId, DesiredNetworkSta
     text = render_firewall_rules(view, parts)
     whole = objects.KernelObjects(firewall=text)
     if text:
-        whole.elements.update(member_vtep_elements(view))
+        whole.elements.update(member_elements(view))
     by_size = sorted((part.kernel for part in parts.values()), key=lambda kernel: -len(kernel.fdb))
     # Start from a copy of the largest network's dicts, to block other threads only briefly: copying 200,000
     # entries takes 5 ms, and adding them with update() takes 40 ms.
@@ -138,15 +138,17 @@ def render_firewall_rules(view: View, parts: Mapping[NetworkId, DesiredNetworkSt
     return firewall.render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
 
 
-def member_vtep_elements(view: View) -> Elements:
-    """Return the nftables set elements that accept VXLAN packets from all known hosts, even failed ones.
+def member_elements(view: View) -> Elements:
+    """Return the nftables set elements for the addresses of all known hosts, even failed ones.
 
-    Hosts beyond NAT or a relay are left out, because any machine on this host's LAN may have their address.
+    VXLAN packets are not accepted from hosts beyond NAT or a relay, because any machine on this host's LAN
+    may have their address.
     """
     indirect = view.topology.indirect
-    return firewall_elements.member_vtep_elements(
+    senders = firewall_elements.member_vtep_elements(
         facts.vtep for host, facts in view.hosts.items() if host not in indirect
     )
+    return senders | firewall_elements.host_address_elements(view.hosts.values())
 
 
 def networks_with_egress(here: Iterable[Network], version: int) -> Iterator[str]:

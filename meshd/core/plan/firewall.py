@@ -21,6 +21,13 @@ first (``same``), unless the network isolates its endpoints. Containers may not 
 gossip ports. After masquerading, their packets would have this host's address, from which other members
 accept VXLAN.
 
+``caller``, ``guarded``: an outside client may have one of those ports as its source port, and must get its
+replies. The direction alone proves nothing: a container that may forward can open a connection in a member's
+name, and then "reply" to it. So the first packet must have come from outside meshd's bridges. A container on
+a member can open such a connection too, and keep sending once that member has forgotten the masquerading. So
+no reply goes to any address of a member (``hosts4``, ``hosts6``), or into the tunnel. For the same reason,
+chain ``outward`` gives a container's calls to members another source port.
+
 ``inward``: packets that are routed into a network. Connections with DNAT are accepted first, so that a
 published port's packets need no further lookup.
 
@@ -103,7 +110,13 @@ from collections.abc import Mapping, Set
 from meshd import config
 from meshd.core.plan import clientaddress, linklocal, marks, names
 from meshd.core.plan.elements import SETS, Elements, SetSpec, add_element_commands, set_declarations
-from meshd.core.plan.reserved_numbers import FEED_LABEL, FORWARDED_QUERY, PATH_PROBE, UPLINK_LABEL
+from meshd.core.plan.reserved_numbers import (
+    CALLER_LABEL,
+    FEED_LABEL,
+    FORWARDED_QUERY,
+    PATH_PROBE,
+    UPLINK_LABEL,
+)
 from meshd.core.plan.tunnel import SITE
 from meshd.model import text_ip
 
@@ -147,8 +160,20 @@ _INET = """\
 		oifname @m_internal drop
 		oifname @m_bridges goto m_inward
 		meta mark & SENDER_BITS != 0x00000000 oifname != "BRIDGES*" UNMARK # with POLICY
-		udp dport CLOSED_UDP FROM_CONTAINERS OUTWARD drop
-		tcp dport CLOSED_TCP FROM_CONTAINERS OUTWARD drop
+		udp dport CLOSED_UDP FROM_CONTAINERS OUTWARD goto m_guarded
+		tcp dport CLOSED_TCP FROM_CONTAINERS OUTWARD goto m_guarded
+	}
+
+	chain m_caller {
+		type nat hook prerouting priority -199; policy accept;
+		iifname != "BRIDGES*" th sport CLOSED_UDP ct label set CALLER_LABEL
+	}
+
+	chain m_guarded {
+		ip daddr @m_hosts4 drop
+		ip6 daddr @m_hosts6 drop
+		ct direction reply ct label CALLER_LABEL oifname != "TUNNEL*" accept
+		drop
 	}
 
 	chain m_inward {
@@ -273,6 +298,8 @@ dnat ip6 to meta l4proto . th dport map @m_everywhere6
 	}
 
 	chain m_outward {
+		th sport CLOSED_UDP ip daddr @m_hosts4 masquerade random
+		th sport CLOSED_UDP ip6 daddr @m_hosts6 masquerade random
 		ip daddr @m_members4 masquerade
 		ip6 daddr @m_members6 masquerade
 		ip saddr @m_routed4 accept
@@ -303,8 +330,8 @@ dnat ip6 to meta l4proto . th dport map @m_everywhere6
 		oif "lo" accept
 		oifname "BRIDGES*" accept
 		meta priority PATH_PROBE accept
-		fib saddr type local drop
-		meta skuid >= 0 drop
+		fib saddr type local goto m_guarded
+		meta skuid >= 0 goto m_guarded
 	}
 """
 """The inet table's chains, formatted as ``nft list`` 1.0.6 prints them so that a listing is easy to diff."""
@@ -342,6 +369,7 @@ _BRIDGE = """\
 	chain m_container_ip {
 		meta l4proto != udp accept
 		th sport 67 iifname != @m_dhcp drop
+		th dport 68 meta pkttype host meta length < 264 udp length < 244 accept comment "too short for DHCP"
 		th dport 68 iifname != @m_dhcp drop
 	}
 
@@ -408,6 +436,10 @@ An IPv4 packet costs one set lookup if it comes from a container, and none if it
 Frames that are neither ARP nor IP are dropped. That includes VLAN-tagged frames, whose payload would go
 unchecked.
 
+Bridges have no conntrack, so a reply to a client whose source port is 68 looks like a DHCP server's. It
+passes if it is sent to the gateway and is shorter than any DHCP message, as NTP's replies are. Both lengths
+count: a fragment is shorter than its datagram, and a GSO packet may understate its UDP length.
+
 A container that is allowed to forward (chain ``foreign``) must still use its own addresses in traffic that
 routers never forward: ARP, neighbour discovery, redirects, and packets with an unspecified or link-local
 source. It also cannot pose as another container to the name server. linklocal.py has the chains for
@@ -432,6 +464,7 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "UPLINKS": "inet _uplinks, @m_selves4, @m_selves6",
         "PUBLISHED": "@m_publish4, @m_publish6, @m_everywhere4, @m_everywhere6",
         "BRIDGES": names.BRIDGE,
+        "CALLER_LABEL": str(CALLER_LABEL),
         "UPLINK_LABEL": str(UPLINK_LABEL),
         "VOUCHING_BITS": f"{clientaddress.VOUCHING_BITS:#010x}",
         "UNVOUCH": marks.clear_bits_statement(clientaddress.VOUCHING_BITS),

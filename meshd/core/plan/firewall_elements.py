@@ -19,7 +19,7 @@ from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.request import option_value
-from meshd.model import Endpoint, Network
+from meshd.model import Endpoint, HostFacts, Network
 
 VNI_BYTES = 3
 LINK_LOCAL = bytes.fromhex("fe80000000000000")
@@ -201,3 +201,12 @@ def no_masquerade_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
 def member_vtep_elements(vteps: Iterable[bytes]) -> Elements:
     """Return the nftables set elements that accept VXLAN packets from these packed VTEP addresses."""
     return {build_element(set_name_for_ip("members", vtep), vtep): b"" for vtep in vteps}
+
+
+def host_address_elements(hosts: Iterable[HostFacts]) -> Elements:
+    """Return the nftables set elements for all addresses at which these hosts may take gossip or VXLAN."""
+    return {
+        build_element(set_name_for_ip("hosts", ip), ip): b""
+        for host in hosts
+        for ip in (host.vtep, *host.addresses, *host.nic_addresses)
+    }

@@ -173,6 +173,7 @@ ON_HOST = (
     ),
     *_meshd_claims(
         ResourceKind.LABEL,
+        (reserved_numbers.CALLER_LABEL, "Connections from outside with the gossip or VXLAN port as source"),
         (reserved_numbers.CLIENT_LABEL, "Connections into a network that the host has not opened itself"),
         (reserved_numbers.FEED_LABEL, "Connections to the feeds"),
         (reserved_numbers.UPLINK_LABEL, "Connections through a second uplink"),

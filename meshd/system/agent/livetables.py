@@ -165,11 +165,12 @@ class LiveTables(Tables):
             self._report(SubnetsChanged(network_id, network))
 
 
-def _kernel_relevant_fields(facts: HostFacts | None) -> tuple[bytes, int, bytes, int, str] | None:
+def _kernel_relevant_fields(facts: HostFacts | None) -> tuple[object, ...] | None:
     """Return the fields of a host's record that affect the kernel's desired state."""
     if facts is None:
         return None
-    return facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port, facts.nic
+    addresses = {*facts.addresses, *facts.nic_addresses}
+    return facts.vtep, addresses, facts.underlay_mtu, facts.tunnel, facts.tunnel_port, facts.nic
 
 
 def _set_or_remove(mapping: dict, key: object, value: object | None) -> None:  # type: ignore[type-arg]

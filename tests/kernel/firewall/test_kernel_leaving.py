@@ -11,10 +11,11 @@ from pathlib import Path
 import handmade as frames
 import pytest
 
+from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.desired import desired_kernel_state
 from tests.kernel.iproute2 import ip_batch
-from tests.kernel.onehost import MARK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket, token
+from tests.kernel.onehost import MARK, NETWORK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket, token
 from tests.support.safety import promise
 
 FAR = 1 << 30  # sequence numbers further on than any window reaches
@@ -309,3 +310,150 @@ def test_what_other_machines_send_to_the_tunnel_s_port_by_this_host_passes(site,
             member.sendto(mark, (where["friend"], 4000))
 
         assert arrives(wire, sent, honest)
+
+
+# --- clients whose source port is one of meshd's ------------------------------------------------------------------
+def bound(s, netns, address, port):
+    """Return a UDP socket. With IPv6, the address need not be the namespace's."""
+
+    def work():
+        sock = socket.socket(family_of(s), socket.SOCK_DGRAM)
+        sock.settimeout(WAIT_S)
+        if s.family == 6:
+            sock.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
+        sock.bind((address, port))
+        return sock
+
+    return netns.call(work)
+
+
+def sender(sock, to):
+    def send(mark):
+        with contextlib.suppress(PermissionError):
+            sock.sendto(mark, to)
+
+    return send
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize("family", [4, 6])
+def test_replies_to_meshds_ports_reach_outside_clients_but_no_member(site, make_netns, family):
+    s, guest = site(family, e1=(f"{PORT}:80/udp",)), make_netns()
+    open_outward(s)
+    behind_another_bridge(s, guest)
+    where = UNDERLAY[family]
+    target = "ip to 10.5.0.2" if family == 4 else "ip6 to fd05::2"
+    s.host.run("nft", "add chain inet docker pre { type nat hook prerouting priority dstnat; }; "
+               f"add rule inet docker pre udp dport {PORT + 1} dnat {target}")  # fmt: skip
+    s.lan.run("ip", "addr", "add", where["friend's other"], "dev", "u1", *["nodad"] * (family == 6))
+    s.host.run("ip", "route", "replace", where["friend's other"], "dev", "u0")
+    with (
+        bound(s, s.boxes[1], "", 80) as published,
+        bound(s, guest, "", PORT + 1) as dockers,
+        bound(s, s.host, where["here"], PORT + 2) as own,
+        packet_socket(s.lan, "u1") as wire,
+    ):
+
+        def answered(caller, port, server, called):
+            with bound(s, s.lan, where[caller], port) as sock:
+                sock.sendto(b"?", (where["here"], called))
+                _, peer = server.recvfrom(100)
+                return arrives(wire, sender(server, peer), sender(server, (peer[0], 4000)))
+
+        calls = [
+            (7947, published, PORT),
+            (4789, published, PORT),
+            (4789, dockers, PORT + 1),
+            (4789, own, PORT + 2),
+        ]
+        assert [answered("stranger", *call) for call in calls] == [True] * len(calls)
+        with promise("no reply reaches a member's gossip or VXLAN port"):
+            for member in ("friend", "friend's other"):
+                assert [answered(member, *call) for call in calls] == [False] * len(calls)
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize("family", [4, 6])
+def test_a_connection_that_was_forged_on_this_host_gets_no_reply_to_meshds_ports(site, family):
+    """The stranger stands for a member's address that no record shows."""
+    s = site(family, allow="forwarding", e1=(f"{PORT}:80/udp",))
+    open_outward(s)
+    here, victim = UNDERLAY[family]["here"], UNDERLAY[family]["stranger"]
+    s.host.run("sysctl", "-qw", *(f"net.ipv4.conf.{each}.rp_filter=0" for each in ("all", s.bridge)))
+    gateway = mac_of(s.host, s.bridge)
+    with (
+        bound(s, s.boxes[1], "", 80) as published,
+        bound(s, s.host, here, PORT + 2) as own,
+        packet_socket(s.boxes[2], "eth0") as router,
+        packet_socket(s.lan, "u1") as wire,
+    ):
+
+        def answered(server):
+            _, peer = server.recvfrom(100)
+            return arrives(wire, sender(server, peer), sender(server, (victim, 4001)))
+
+        def forged(port, server, called):
+            packet = frames.checked(ip(victim), ip(here), 17, frames.udp(port, called, b"?"))
+            router.send(frames.ether(gateway, s.mac(2), kind_of(s), packet))
+            return answered(server)
+
+        assert forged(4000, published, PORT), "any other port is open"
+        came = [forged(7947, published, PORT), forged(4789, published, PORT), forged(4789, own, PORT + 2)]
+        if family == 6:
+            s.host.run("ip", "link", "del", names.vxlan(NETWORK))  # frees the port
+            with bound(s, s.host, victim, 4789) as pretender, bound(s, s.host, here, PORT + 3) as accomplice:
+                pretender.sendto(b"?", (here, PORT + 3))
+                came.append(answered(accomplice))
+        with promise("no container or process can send gossip or VXLAN packets as this host"):
+            assert not any(came)
+
+
+def test_no_reply_to_the_vxlan_port_enters_the_tunnel(site):
+    """A veth pair with a name like the tunnel's stands for it."""
+    s = site()
+    s.host.run("ip", "link", "add", "mw01234567", "type", "veth", "peer", "name", "w1", "netns", s.lan.name)
+    for where, device, address in ((s.host, "mw01234567", "10.99.0.1"), (s.lan, "w1", "10.99.0.2")):
+        ip_batch(where, f"addr add {address}/24 dev {device}", f"link set {device} up")
+    with (
+        bound(s, s.host, "", PORT) as own,
+        bound(s, s.lan, "10.99.0.2", 4789) as member,
+        packet_socket(s.lan, "w1") as wire,
+    ):
+        member.sendto(b"?", ("10.99.0.1", PORT))
+        _, peer = own.recvfrom(100)
+        with promise("no process can send VXLAN packets as this host"):
+            assert not arrives(wire, sender(own, peer), sender(own, (peer[0], 4000)))
+
+
+@pytest.mark.guest
+def test_only_a_datagram_that_is_too_short_for_dhcp_is_routed_to_port_68(site):
+    s = site()
+    open_outward(s)
+    other = UNDERLAY[4]["stranger"]
+    gateway = mac_of(s.host, s.bridge)
+    with (
+        bound(s, s.boxes[1], "", 123) as sock,
+        packet_socket(s.boxes[1], "eth0") as out,
+        packet_socket(s.lan, "u1") as wire,
+    ):
+        honest = sender(sock, (other, 4000))
+
+        def leaves(size):
+            return arrives(wire, lambda mark: sock.sendto(mark.ljust(size), (other, 68)), honest)
+
+        def in_fragments(mark):
+            datagram = frames.udp(123, 68, mark.ljust(300))
+            for flags, part in ((0x2000, datagram[:160]), (160 // 8, datagram[160:])):
+                header = struct.pack(
+                    ">BxHHHBB2x4s4s", 0x45, 20 + len(part), 7, flags, 64, 17, s.v4(1), ip(other)
+                )
+                total = sum(struct.unpack(">10H", header)) % 0xFFFF
+                packet = header[:10] + struct.pack(">H", 0xFFFF - total) + header[12:] + part
+                out.send(frames.ether(gateway, s.mac(1), frames.IP, packet))
+
+        assert leaves(235)
+        with promise("a container cannot answer DHCP clients"):
+            assert not leaves(236)
+            assert not arrives(wire, in_fragments, honest)
+        s.host.run("nft", "flush", "chain", "bridge", "meshd", "m_container_ip")
+        assert arrives(wire, in_fragments, honest)  # so the rule was what held it back

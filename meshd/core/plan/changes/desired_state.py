@@ -58,7 +58,7 @@ class DesiredState:
         self._hosts = dict(view.hosts)
         wanted = desired.merge_network_states(view, self.parts)
         self._firewall = wanted.firewall
-        self._members = desired.member_vtep_elements(view) if wanted.firewall else {}
+        self._members = desired.member_elements(view) if wanted.firewall else {}
         self.removed = set_operations.intersection(self.removed, found)
         return wanted
 
@@ -234,7 +234,7 @@ class DesiredState:
         self._firewall = wanted.firewall = desired.render_firewall_rules(view, self.parts)
         actual.firewall = have.firewall
         before = self._members
-        self._members = desired.member_vtep_elements(view) if wanted.firewall else {}
+        self._members = desired.member_elements(view) if wanted.firewall else {}
         if wanted.firewall != actual.firewall:
             wanted.elements = dict(self._members)
             for part in self.parts.values():

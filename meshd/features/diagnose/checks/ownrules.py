@@ -65,7 +65,7 @@ REASONS = (
         expression="@m_internal",
     ),
     DropReason(r"m_(forward|containers)", _OWN_PORTS, "use another port", expression="dport"),
-    DropReason(r"m_tunnelled", _OWN_PORTS, "use another port"),
+    DropReason(r"m_(guarded|tunnelled)", _OWN_PORTS, "use another port"),
     DropReason(
         r"m_(raw|loopback|containers)",
         "their source address looks forged: it belongs to this host, or to a network on another interface",

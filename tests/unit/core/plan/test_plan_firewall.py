@@ -55,8 +55,9 @@ def test_custom_port_renames_the_tables_and_blocks_containers_from_all_cluster_p
     text = table(gossip=7000, vxlan=8472)
     assert "table inet meshd-8472 {" in text
     assert "table bridge meshd-8472 {" in text
-    assert 'udp dport { 4789, 7000, 7947, 8472 } iifname "mo*" oifname != "mo*" drop' in text
-    assert 'tcp dport { 7000, 7947 } iifname "mo*" oifname != "mo*" drop' in text
+    assert 'udp dport { 4789, 7000, 7947, 8472 } iifname "mo*" oifname != "mo*" goto m_guarded' in text
+    assert 'tcp dport { 7000, 7947 } iifname "mo*" oifname != "mo*" goto m_guarded' in text
+    assert "th sport { 4789, 7000, 7947, 8472 } ct label set" in text
     assert "FROM" not in text
     assert "udp dport 8472 goto m_vxlan" in text
 
@@ -78,6 +79,7 @@ def test_networks_members_and_endpoints_become_nftables_set_elements():
         "same": ['"mo11111111" . "mo11111111"'],
         "vnis": ["0x001389"],
         "members4": ["192.0.2.1", "192.0.2.2", "192.0.2.3"],
+        "hosts4": ["192.0.2.1", "192.0.2.2", "192.0.2.3"],
         "ports": [f'"{host_if}"'],
         "macs": [f'"{host_if}" . {mac}'],
         "ips4": [f'"{host_if}" . 0x{mac.replace(":", "")}0800 . 0x0a010002'],

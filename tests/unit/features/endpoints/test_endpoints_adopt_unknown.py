@@ -249,7 +249,10 @@ async def test_a_network_that_others_may_know_is_kept_and_used_once_its_record_c
         assert web.network.id.hex() in cluster.alarms["unknown-networks"]
         assert ([*cluster.store.all(Kind.GRANT)], cluster.alarms.allocation_stop_reason) == ([], "")
         assert host.state.links == before.links
-        assert {of.set for of in before.elements.keys() - host.state.elements.keys()} == {"members4"}
+        assert {of.set for of in before.elements.keys() - host.state.elements.keys()} == {
+            "hosts4",
+            "members4",
+        }
         await cluster.writer.commit([THERE, web.network])
         await in_sync(cluster)
         assert (host.state, [*cluster.alarms]) == (before, ["adopted"])

@@ -87,6 +87,7 @@ async def test_the_kernel_follows_only_those_facts_of_a_host_that_it_holds(clust
     hear(cluster, record(Kind.HOST, PEER, facts := FACTS))
     assert told.take() == [EVERYTHING] * 2
     changes = {"vtep": b"else", "underlay_mtu": 9000, "tunnel": b"t" * 32, "tunnel_port": 9, "draining": True}
+    changes |= {"addresses": (b"wide",), "nic_addresses": (b"near",)}
     for counter, (field, value) in enumerate(changes.items(), 1):
         hear(cluster, record(Kind.HOST, PEER, facts := replace(facts, **{field: value}), counter))
         assert (cluster.hosts[PEER], told.take()) == (facts, [EVERYTHING] * (field != "draining"))

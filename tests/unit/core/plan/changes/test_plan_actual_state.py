@@ -154,11 +154,12 @@ def test_attach_restores_missing_firewall_tables_for_all_networks(refusal):
 
 
 def test_firewall_member_set_follows_host_joins_and_departures():
-    bench, member = running(), build_element("members4", ip4("192.0.2.7"))
+    bench = running()
+    member = [build_element(name, ip4("192.0.2.7")) for name in ("hosts4", "members4")]
     bench.world.hosts[bytes(16)] = facts(ip4("192.0.2.7"))
-    assert bench.change() == [ops.PutElement(member, b"")]
+    assert {*bench.change()} == {ops.PutElement(each, b"") for each in member}
     del bench.world.hosts[bytes(16)]
-    assert bench.change() == [ops.DelElement(member)]
+    assert {*bench.change()} == {ops.DelElement(each) for each in member}
 
 
 def test_set_element_shared_by_two_networks_survives_removing_one():
@@ -426,7 +427,8 @@ def test_endpoint_moved_to_another_host_does_not_keep_the_local_network_up():
 
 def test_existing_firewall_element_of_a_new_member_is_not_rewritten():
     bench = running()
-    bench.kernel.state.elements[build_element("members4", ip4("192.0.2.7"))] = b""
+    for name in ("hosts4", "members4"):
+        bench.kernel.state.elements[build_element(name, ip4("192.0.2.7"))] = b""
     bench.compare(deletions=False)
     bench.world.hosts[bytes(16)] = facts(ip4("192.0.2.7"))
     assert (bench.change(), counts(bench)) == ([], (0, 0))

@@ -115,6 +115,7 @@ def test_devices_of_an_unknown_network_stay_firewalled_after_a_restart():
             "same",
             "internal",
             "vnis",
+            "hosts4",
             "ports",
             "macs",
             "ips4",
@@ -174,11 +175,15 @@ def test_remote_endpoint_of_a_locally_unused_network_needs_no_kernel_change():
 def test_peer_address_change_updates_only_its_fdb_entry_and_firewall_element():
     bench = running()
     bench.world.hosts[B] = facts(ip4("198.51.100.2"))
-    put, moved, deleted = bench.change(BLUE)
+    changes = bench.change(BLUE)
     row = FdbKey("mv11111111", names.endpoint_mac(id_of("db")), "self")
-    assert moved == ops.RetargetFdb(row, FdbTarget(dst=ip4("198.51.100.2")))
-    member = [elements.build_element("members4", ip4(ip)) for ip in ("198.51.100.2", "192.0.2.2")]
-    assert [put, deleted] == [ops.PutElement(member[0], b""), ops.DelElement(member[1])]
+    new, old = (
+        [elements.build_element(name, ip4(ip)) for name in ("members4", "hosts4")]
+        for ip in ("198.51.100.2", "192.0.2.2")
+    )
+    assert {*changes[:2]} == {ops.PutElement(each, b"") for each in new}
+    assert changes[2] == ops.RetargetFdb(row, FdbTarget(dst=ip4("198.51.100.2")))
+    assert {*changes[3:]} == {ops.DelElement(each) for each in old}
 
 
 def test_network_devices_exist_from_the_first_local_endpoint_to_the_last():
