@@ -10,8 +10,12 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshd.features.policy.enforce.connections import existing_ports
+from meshd.system.kernel.host import brnetfilter
+from tests.lab.podtools import NODE_PORT, own_ips, pod_network
+from tests.lab.podtools import PORT as POD_PORT
 from tests.support import tracked
 from tests.support.lab_services import SPREAD_S, set_br_netfilter, site_in
+from tests.support.laptop import laptop_on
 from tests.support.policy_bridge import TCP_REPAIR
 from tests.support.sockets import Server, answers, both_ends, connect, entered, exchange, listen
 
@@ -27,6 +31,23 @@ def clean_up_after_an_hour(host):
     host.stop()
     tracked.age(host.ns, 3600)
     host.start()
+
+
+def assert_clean_up_keeps(connections, host, port):
+    """Check that a clean-up deletes only the entry that is made up here for the bridge port ``port``."""
+    for each in connections:
+        exchange(each)
+    with entered(host.ns):
+        ports = tuple(existing_ports())  # without those of earlier tests
+    alive = {each for each in tracked.entries(host.ns) if each.key.startswith(ports)}
+    assert alive
+    tracked.prefill(host.ns, "open_in4", port, 1)
+    (dead,) = (each for each in tracked.entries(host.ns).keys() - alive if each.key.startswith(ports))
+    clean_up_after_an_hour(host)
+    wait_for("the clean-up", CLEANED_S, lambda: dead not in tracked.entries(host.ns))
+    assert tracked.entries(host.ns).keys() >= alive
+    for each in connections:
+        exchange(each)
 
 
 def vanish(stack, lab, listener, address, port):
@@ -134,18 +155,52 @@ def test_idle_connections_of_virtual_and_link_local_addresses_are_kept(lab2, new
         idle = [stack.enter_context(connect(*path)) for path in paths]
         with entered(app.ns):
             idle.append(stack.enter_context(socket.create_connection(("fe80::db%eth0", 8000), CLEANED_S)))
-        for each in idle:
-            exchange(each)
+        assert_clean_up_keeps(idle, host, db.port)
         callees = [each["to"] for each in host.get("flows", network=network)["flows"]]
         assert {each["kind"] for each in callees if each["name"] in vips} == {"endpoint"}
 
-        with entered(host.ns):
-            ports = tuple(existing_ports())
-        alive = {each for each in tracked.entries(host.ns) if each.key.startswith(ports)}
-        tracked.prefill(host.ns, "open_in4", db.port, 1)  # a vanished client, which shows the clean-up
-        (dead,) = (each for each in tracked.entries(host.ns).keys() - alive if each.key.startswith(ports))
-        clean_up_after_an_hour(host)
-        wait_for("the clean-up", CLEANED_S, lambda: dead not in tracked.entries(host.ns))
-        assert tracked.entries(host.ns).keys() >= alive
-        for each in idle:
-            exchange(each)
+
+@pytest.mark.long
+@pytest.mark.parametrize("gateway", [0, 1], ids=["same host", "other host"])
+def test_idle_connections_of_a_wireguard_client_are_kept(lab2, new_network, attach, gateway):
+    host = lab2.hosts[0]
+    set_br_netfilter(lab2, False)
+    network = new_network("--ipv6")
+    lab2.hosts[gateway].wait_network(network)
+    with laptop_on(lab2.id, lab2.dir.parent) as laptop, site_in(lab2, attach) as site, ExitStack() as stack:
+        web = site.backend(host, network)
+        service = site.create(network, ports=["80:8000"])
+        laptop.up(lab2.hosts[gateway].meshctl("client", "add", network, "laptop").stdout)
+        stack.callback(lab2.hosts[gateway].json, "client", "rm", network, "laptop")
+        stack.enter_context(closing(Server(laptop.ns, "laptop")))
+        laptop.reaches(*web.ips)
+        host.json("policy", "allow", network, "--from", "*", "--to", "*", "--port", "8000")
+        host.json("policy", "isolate", network, "--select", "*")
+        (client,) = lab2.hosts[gateway].get("clients")
+        paths = [(laptop.ns, ip, 8000) for ip in web.ips]
+        paths += [(laptop.ns, ip, 80) for ip in service["ips"]]
+        paths += [(web.ns, ip, 8000) for ip in client["ips"]]
+        assert_clean_up_keeps([stack.enter_context(connect(*path)) for path in paths], host, web.port)
+
+
+@pytest.mark.long
+def test_idle_connections_of_a_pod_are_kept(lab3):
+    one, two, _ = lab3.hosts
+    pods = pod_network(lab3, {"near": two, "far": two, "client": one})
+    pod = pods["far"]
+    two.json("policy", "allow", "pods", "--from", "*", "--to", "*")
+    for peer in ("host", "0.0.0.0/0", "::/0"):
+        two.json("policy", "allow", "pods", "--from", peer, "--to", "*")
+    two.json("policy", "isolate", "pods", "--select", "*")
+    callers = [each.ns for each in (*pods.values(), *lab3.hosts)]
+    paths = [(ns, ip, POD_PORT) for ns in callers for ip in pod.ips]
+    paths += [(pod.ns, ip, 8000) for host in lab3.hosts for ip in own_ips(host)]
+    paths += [(lab3.lan, host.address, NODE_PORT) for host in lab3.hosts]
+    if brnetfilter.is_loaded():
+        paths += [(ns, ip, POD_PORT) for ns in callers for ip in pod.service_ips]
+    with ExitStack() as stack:
+        stack.enter_context(closing(Server(pod.ns, "pod", POD_PORT)))
+        for host in lab3.hosts:
+            stack.enter_context(closing(Server(host.ns, "node")))
+        (port,) = (f"mh{each['id'][:8]}" for each in two.get("endpoints") if each["name"] == "far.shop.pod")
+        assert_clean_up_keeps([stack.enter_context(connect(*path)) for path in paths], two, port)

@@ -1,5 +1,6 @@
 """Clients whose source port is the gossip or VXLAN port get their replies on every kind of path."""
 
+import select
 import socket
 import struct
 from contextlib import closing
@@ -8,10 +9,10 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import long_except
+from tests.lab.labtools import long_except, released_package
 from tests.support.lab_services import SPREAD_S, set_br_netfilter, site_in
 from tests.support.safety import promise
-from tests.support.sockets import Server, ask, connect, exchange
+from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, exchange, socket_in
 
 PORTS = (("tcp", 7947), ("udp", 7947), ("udp", 4789))
 KINDS = {"plain": (), "br_netfilter": (), "host access": ("--host-access",), "encrypted": ("--encrypted",)}
@@ -57,3 +58,40 @@ def test_clients_with_meshds_ports_as_source_get_replies(lab2, new_network, atta
                 assert (
                     ask(far.ns, wires.address(host), 7947, source=("", 7947), seconds=0.3) == "TimeoutError"
                 )
+
+
+@pytest.mark.long
+def test_an_earlier_release_takes_the_rules_over_and_no_reply_reaches_its_sockets(lab2, new_network, attach):
+    """0.2.1807 keeps a container's source port, so its containers can open connections from meshd's ports."""
+    one, two = lab2.hosts
+    network = new_network()
+    web, accomplice = attach(two, network, "--publish", "9080:8000/udp"), attach(one, network)
+    with released_package(lab2, "0.2.1807") as old, socket_in(web.ns, web.v4, "udp") as server:
+        server.settimeout(ANSWER_S)
+        server.bind(("", 8000))
+
+        def restart(host, package):
+            host.stop()
+            host.start(package)
+            host.wait_in_sync()
+
+        def is_answered(ns, port):
+            with connect(ns, two.address, 9080, "udp", source=("", port)) as client:
+                client.send(b"?")
+                _, peer = server.recvfrom(9)
+                assert peer[1] == port
+                server.sendto(b"!", peer)
+                return bool(select.select([client], [], [], SILENCE_S)[0])
+
+        try:
+            for package, port in ((old, 7947), (None, 4789)):
+                restart(two, package)
+                assert ("m_hosts4" in two.run("nft", "list ruleset").stdout) == (package is None)
+                assert is_answered(lab2.lan, port) == (package is None)
+            restart(one, old)
+            assert is_answered(accomplice.ns, 4790)
+            with promise("no reply reaches a member's gossip or VXLAN port"):
+                assert [is_answered(accomplice.ns, port) for port in (4789, 7947)] == [False, False]
+        finally:
+            for host in lab2.hosts:
+                restart(host, None)
