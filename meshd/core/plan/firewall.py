@@ -356,7 +356,7 @@ _BRIDGE = """\
 		iifname != "PORTS*" accept
 		iifname . @ll,48,64 . @nh,96,32 @m_ips4 goto m_container_ip
 		iifname . @ll,48,64 . @nh,64,128 @m_ips6 goto m_container_ip6
-		ether type ip6 goto m_unspecified
+		ether type ip6 goto m_unspecified # with @m_scopes
 		ether type arp goto m_container_arp
 		goto m_other
 	}
