@@ -25,8 +25,7 @@ accept VXLAN.
 replies. The direction alone proves nothing: a container that may forward can open a connection in a member's
 name, and then "reply" to it. So the first packet must have come from outside meshd's bridges. A container on
 a member can open such a connection too, and keep sending once that member has forgotten the masquerading. So
-no reply goes to any address of a member (``hosts4``, ``hosts6``), or into the tunnel. For the same reason,
-chain ``outward`` gives a container's calls to members another source port.
+no reply goes to any address of a member (``hosts4``, ``hosts6``), or into the tunnel.
 
 ``inward``: packets that are routed into a network. Connections with DNAT are accepted first, so that a
 published port's packets need no further lookup.
@@ -77,7 +76,9 @@ its source, and the same routing rule would send it away from the container. So 
 address as its source instead.
 
 ``outward``: containers with routed addresses (``routed4``, ``routed6``) are still masqueraded towards
-members. Otherwise a member on the same overlay would drop their packets as forged.
+members. Otherwise a member on the same overlay would drop their packets as forged. A call to a member from
+the gossip or VXLAN port gets another source port. Otherwise it would get no reply, and conntrack would take
+that member's VXLAN packets for replies and hand them to the container.
 
 ``leaving``: handles TCP segments outside their connection's window, which conntrack treats as invalid and
 does not translate. Only a chain that runs after masquerading can see which packets were translated. This
@@ -369,7 +370,8 @@ _BRIDGE = """\
 	chain m_container_ip {
 		meta l4proto != udp accept
 		th sport 67 iifname != @m_dhcp drop
-		th dport 68 meta pkttype host meta length < 264 udp length < 244 accept comment "too short for DHCP"
+		th dport != 68 accept
+		meta pkttype host meta length < 264 udp length < 244 accept comment "too short for DHCP"
 		th dport 68 iifname != @m_dhcp drop
 	}
 

@@ -408,6 +408,19 @@ def test_a_connection_that_was_forged_on_this_host_gets_no_reply_to_meshds_ports
             assert not any(came)
 
 
+@pytest.mark.parametrize("family", [4, 6])
+def test_a_container_calls_a_member_from_another_port_than_the_vxlan_port(site, family):
+    """Otherwise conntrack would take that member's VXLAN packets for replies, and give them to the container."""
+    s = site(family)
+    open_outward(s)
+    friend = UNDERLAY[family]["friend"]
+    with bound(s, s.boxes[1], "", 4789) as client, bound(s, s.lan, friend, PORT) as member:
+        client.sendto(b"?", (friend, PORT))
+        _, peer = member.recvfrom(100)
+        vxlan = sender(member, (peer[0], 4789))
+        assert not arrives(client, vxlan, sender(member, peer))
+
+
 def test_no_reply_to_the_vxlan_port_enters_the_tunnel(site):
     """A veth pair with a name like the tunnel's stands for it."""
     s = site()
