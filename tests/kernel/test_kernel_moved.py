@@ -115,7 +115,9 @@ def test_a_hosts_new_address_moves_each_of_its_rows(pair):
     world.hosts[B] = facts(ip4("192.0.2.22"))
     todo, refused = here.change()
     assert refused == []
-    members = {elements.build_element("members4", ip4(f"192.0.2.{n}")) for n in (2, 22)}
+    members = {
+        elements.build_element(name, ip4(f"192.0.2.{n}")) for name in ("members4", "hosts4") for n in (2, 22)
+    }
     of_tables = [op for op in todo if isinstance(op, (PutElement, DelElement))]
     assert {op.key for op in of_tables} == members
     assert [type(op) for op in todo if op not in of_tables] == [RetargetFdb] * (1 + len(MORE))

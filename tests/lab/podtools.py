@@ -6,10 +6,10 @@ import subprocess
 import uuid
 from dataclasses import dataclass
 
-from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshctl.namespaces import netns
 from tests.lab.cnitools import Runtime
+from tests.support.lab_services import set_br_netfilter
 
 SUBNETS = ("--subnet", "10.244.0.0/24", "--subnet", "fd00:244::/64")
 PORT, NODE_PORT = 8080, 30080
@@ -79,11 +79,8 @@ def pod_network(lab, places):
         host.wait_network("pods")
     made = {name: add_pod(lab, host, name, number) for number, (name, host) in enumerate(places.items(), 1)}
     rules = proxy_rules(made.values(), made["far"])
+    set_br_netfilter(lab, False)  # the bridge must opt in by itself
     for host in lab.hosts:
-        # The bridge must opt in to br_netfilter by itself.
-        wires.set_sysctls(
-            host.ns, {f"bridge/bridge-nf-call-{table}": "0" for table in ("iptables", "ip6tables")}
-        )
         subprocess.run(host.argv("nft", "-f", "-"), input=rules, text=True, check=True)
     settle(lab)
     return made

@@ -11,7 +11,7 @@ from meshd.core.plan.desired import (
     View,
     desired_kernel_state,
     desired_state_by_network,
-    member_vtep_elements,
+    member_elements,
     network_mtu,
     networks_with_egress,
 )
@@ -328,7 +328,7 @@ def test_desired_state_combines_all_networks_and_the_firewall():
     assert whole.links == blue.links | lan.links
     assert whole.addrs == blue.addrs | lan.addrs
     assert whole.fdb == blue.fdb | lan.fdb
-    assert whole.elements == blue.elements | lan.elements | member_vtep_elements(view)
+    assert whole.elements == blue.elements | lan.elements | member_elements(view)
     assert whole.firewall.startswith("table inet meshd {")
     assert all(link.alias.startswith(f"meshd:{MARK}:") for link in whole.links.values())
 
