@@ -356,7 +356,15 @@ class History:
         if not self.indices(owner, owner):
             return
         index = self.random.choice(self.indices(owner, owner))
+        if (
+            self.random.random() < 0.5
+        ):  # the others then notice the owner's failure, but not the taker's absence
+            self.split(owner)
+            await self.until(
+                lambda: all(owner.cluster.me not in each.cluster.alive() for each in others), NOTICED_S
+            )
         self.split(owner, taker)
+        await self.until(lambda: owner.cluster.me in taker.cluster.alive(), NOTICED_S)
         self.start(self.start_container, taker, index)
         await trio.sleep(0.2)
         await self.die(owner)

@@ -10,6 +10,7 @@ from meshd.features.endpoints.request import AttachRequest
 from meshd.features.hosts.forget import ForgetRequest, forget
 from meshd.features.hosts.leave import leave as leave_cluster
 from meshd.features.hosts.succession import TAKEOVER_USUAL_S, UnusableBlockWatch, take_over_inherited_blocks
+from meshd.features.networks import peer_waits
 from meshd.features.networks.networks import create_network
 from meshd.features.services import manage
 from meshd.model import Key, Kind, Rank, text_ip
@@ -65,6 +66,26 @@ async def test_address_of_a_service_that_outlived_its_creator_is_free_after_its_
     await take_over_inherited_blocks(three)
     assert await attach_at(three, "10.1.0.2") == "10.1.0.2"
     assert alarms(three) == []
+
+
+async def test_heir_spares_a_grant_that_its_comparison_has_brought(hosts, monkeypatch):
+    one, two, three = hosts
+    (network,) = one.networks
+    heir = one.world.named(one.grants.successors(network)[0])
+    taker = three if heir is two else two
+    one.world.cut_off.add(heir.me)
+    await attach_at(taker, "10.1.0.2")
+
+    async def compare(_):
+        one.world.heal()
+        return []
+
+    monkeypatch.setattr(peer_waits, "members_blocking_takeover", compare)
+    one.world.down.add(one.me)
+    heir.sees(one, Rank.FAILED)
+    await forget(heir, ForgetRequest("host1", fenced=True))
+    await take_over_inherited_blocks(heir)
+    assert [heir.grants.owner_of(network, index) for index in (2, 3)] == [taker.me, heir.me]
 
 
 async def test_host_that_left_with_addresses_is_reported_until_it_is_forgotten(hosts):

@@ -59,6 +59,12 @@ def test_block_without_a_remaining_heir_goes_to_the_owner_of_the_first_index_or_
         assert successor_of_forgotten(grants, grant_id(TO_C), members) == members[-1]
 
 
+def test_last_heir_does_not_depend_on_the_order_of_the_members():
+    low, high = (bytes([letter]) * 16 for letter in b"XY")
+    for members in ([low, high], [high, low]):
+        assert successor_of_forgotten(book(), grant_id(TO_C), members) == low
+
+
 def test_inheritance_excludes_blocks_that_the_host_had_already_transferred():
     grants = book()
     found = transfer_grants(grants, [NET], B, lambda key: successor_of_forgotten(grants, key, {A, C, D, E}))
