@@ -186,10 +186,7 @@ def _parse_requested_address(text: str, subnet: Prefix) -> Ip | None:
 async def _choose_gateway(cluster: Cluster, item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
     """Return the gateway. For a network that does not exist yet, use ``wanted`` or the default."""
     if item is None:
-        # Docker has not named the driver or parent yet, but only a LAN's subnet contains a router.
-        hops = await cluster.reconciler.in_kernel_thread(cluster.kernel.default_routes)
-        routers = [hop.router for hop in hops if hop.router]
-        return wanted or choose_gateways([subnet], (), routers=routers)[subnet]
+        return wanted or choose_gateways([subnet], (), routers=await _lan_routers(cluster))[subnet]
     there = parse_address(_gateway(item, subnet))
     if wanted not in (None, there):
         what = (
@@ -198,6 +195,18 @@ async def _choose_gateway(cluster: Cluster, item: Item | None, subnet: Prefix, w
         )
         raise Conflict(what, f"omit --gateway, or specify --gateway {there}")
     return there
+
+
+async def _lan_routers(cluster: Cluster) -> list[Ip]:
+    """Return the host's routers that lie in one of its connected subnets.
+
+    Docker asks for a gateway before it names the driver, but only a LAN network can overlap such a subnet. An
+    overlay may contain an onlink router, whose address its bridge must not take.
+    """
+    in_kernel = cluster.reconciler.in_kernel_thread
+    lans = [route.prefix for route in await in_kernel(cluster.kernel.routes, cluster.mark) if not route.via]
+    routers = [hop.router for hop in await in_kernel(cluster.kernel.default_routes) if hop.router]
+    return [router for router in routers if any(router in lan for lan in lans)]
 
 
 async def _detach_stale_holder(endpoint_ctx: EndpointContext, item: Item, ip: bytes) -> None:

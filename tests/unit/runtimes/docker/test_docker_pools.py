@@ -1,6 +1,6 @@
 """What Docker does with a pool that overlaps a route of its host: it asks for another, as long as it is given one."""
 
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 import pytest
 from msgspec.structs import replace
@@ -9,7 +9,7 @@ from meshd.errors import Conflict
 from meshd.model import text_ip
 from meshd.runtimes.docker.cnm.plugin import PoolRequestLoopDetector
 from meshd.runtimes.docker.cnm.protocol import RequestPool, RequestPoolResponse
-from meshd.system.kernel.host.underlay import DefaultRoute
+from meshd.system.kernel.host.underlay import DefaultRoute, HostRoute
 from tests.support.world import World
 from tests.unit.runtimes.docker.dockerd import EP, EP2, GATEWAY, NET, NET2, Engine, blue, site
 
@@ -95,11 +95,15 @@ async def test_who_names_no_gateway_gets_the_networks():
 
 
 @pytest.mark.parametrize(
-    ("subnet", "gateway"), [("10.44.0.0/24", "10.44.0.254/24"), ("10.45.0.0/24", "10.45.0.1/24")]
+    ("subnet", "gateway"),
+    [("10.44.0.0/24", "10.44.0.254/24"), ("10.45.0.0/24", "10.45.0.1/24"), ("10.46.0.0/24", "10.46.0.1/24")],
 )
-async def test_a_new_pool_that_contains_the_hosts_router_gets_it_as_gateway(subnet, gateway):
+async def test_a_new_pool_gets_the_hosts_router_as_gateway_only_on_its_lan(subnet, gateway):
     engine = Engine(World().hosts[0])
-    engine.cluster.kernel.default_hops = [DefaultRoute(4, 2, ip_address("10.44.0.254"))]
+    kernel = engine.cluster.kernel
+    kernel.host_routes = [HostRoute(ip_network("10.44.0.0/24"), "eth0", connected=True)]
+    on_lan, onlink = ip_address("10.44.0.254"), ip_address("10.46.0.254")
+    kernel.default_hops = [DefaultRoute(4, 2, on_lan), DefaultRoute(4, 2, onlink)]
     pool = await engine.well("IpamDriver.RequestPool", {"Pool": subnet})
     asked = {"PoolID": pool["PoolID"], "Options": GATEWAY}
     assert (await engine.well("IpamDriver.RequestAddress", asked))["Address"] == gateway
