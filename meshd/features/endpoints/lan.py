@@ -19,6 +19,7 @@ import trio
 from meshd.core.plan import names
 from meshd.core.plan.host import parents
 from meshd.core.plan.host.parents import NetworkSharingParent, ParentInterface, ParentRequest
+from meshd.core.state.addresses.layout import Prefix
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.lan import (
@@ -234,13 +235,18 @@ async def _network_ids_on_parent(
 
 
 async def probe_and_reserve_ips(
-    to: AddressRecipient, wanted: tuple[bytes, ...], parent: ParentInterface, *, alone: bool = False
+    to: AddressRecipient,
+    wanted: tuple[bytes, ...],
+    parent: ParentInterface,
+    *,
+    alone: bool = False,
+    within: Prefix | None = None,
 ) -> Allocation:
     """Reserve addresses for an endpoint, after probing that no other device on the LAN uses them.
 
     If another device has an address from ``wanted``, this raises Conflict with that device's MAC. Any other
     address that is in use is skipped, and not tried again during the reuse delay. Raises KernelError if the
-    LAN cannot be probed.
+    LAN cannot be probed. ``within`` limits the choice if nothing is wanted.
     """
     cluster = to.cluster
     network = to.network
@@ -248,7 +254,10 @@ async def probe_and_reserve_ips(
     passed_over: list[EndpointId] = []
     try:
         for _ in range(STRANGERS_MAX):
-            allotted = await per_family.allocate(to, wanted, alone=alone)
+            if within is not None and not wanted:
+                allotted = await per_family.allocate_in_range(to, within)
+            else:
+                allotted = await per_family.allocate(to, wanted, alone=alone)
             try:
                 taken = await _addresses_in_use(cluster, parent, allotted.ips)
             except BaseException:

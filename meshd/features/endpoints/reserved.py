@@ -65,7 +65,7 @@ async def reserve_address(
     async def allot(wanted: tuple[bytes, ...]) -> Allocation:
         if facts.driver in LAN_DRIVERS:
             async with lan.choose_parent(cluster, ctx.adoption, network, None) as where:
-                return await lan.probe_and_reserve_ips(to, wanted, where.parent, alone=True)
+                return await lan.probe_and_reserve_ips(to, wanted, where.parent, alone=True, within=within)
         if within is not None and not wanted:
             return await per_family.allocate_in_range(to, within)
         return await per_family.allocate(to, wanted, alone=True)

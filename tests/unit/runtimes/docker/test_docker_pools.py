@@ -10,6 +10,7 @@ from meshd.model import text_ip
 from meshd.runtimes.docker.cnm.plugin import PoolRequestLoopDetector
 from meshd.runtimes.docker.cnm.protocol import RequestPool, RequestPoolResponse
 from meshd.system.kernel.host.underlay import DefaultRoute, HostRoute
+from tests.support.lan import STRANGER
 from tests.support.world import World
 from tests.unit.runtimes.docker.dockerd import EP, EP2, GATEWAY, NET, NET2, Engine, blue, site
 
@@ -120,3 +121,12 @@ async def test_a_drawn_pool_is_a_free_part_of_the_configured_ones(v6, free):
         pool = await engine.well("IpamDriver.RequestPool", {"V6": v6})
         assert pool["Pool"] == free
         await engine.well("IpamDriver.ReleasePool", pool)
+
+
+async def test_a_macvlan_pool_assigns_unused_addresses_from_its_ip_range(autojump_clock):
+    engine = Engine(World().hosts[0])
+    await blue(engine.cluster, "yard", "macvlan", ("10.44.0.0/24",))
+    engine.cluster.kernel.lan.held[ip_address("10.44.0.64").packed] = STRANGER
+    pool = await engine.well("IpamDriver.RequestPool", {"Pool": "10.44.0.0/24", "SubPool": "10.44.0.64/26"})
+    given = await engine.well("IpamDriver.RequestAddress", {"PoolID": pool["PoolID"]})
+    assert given["Address"] == "10.44.0.65/24"
