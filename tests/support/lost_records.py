@@ -77,6 +77,7 @@ class Host(Server):
             await cluster.features.hosts.own_record.publish(
                 ownaddress.host_facts(cluster, self.place.underlay)
             )
+            await startup.end_first_start(cluster)
             await adopt.adopt_at_startup(cluster.features.endpoints.ctx)
             await cluster.reconciler.start()
             nursery.start_soon(cluster.reconciler.run)
