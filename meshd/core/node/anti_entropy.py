@@ -184,10 +184,12 @@ class AntiEntropy:
         self._syncing.pop(peer, None)
         self._survey.sync_ended(peer, False, now)
 
-    def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
-        """Record the outcome of a requested sync."""
-        self._syncing.pop(peer, None)
-        self._survey.sync_ended(peer, ok, now)
+    def sync_ended(self, peer: HostId, ok: bool, now: float, *, requested: bool = True) -> None:
+        """Record the outcome of a sync."""
+        # A sync that a feature has started is no comparison: it may have begun before a host's removal.
+        if requested:
+            self._syncing.pop(peer, None)
+            self._survey.sync_ended(peer, ok, now)
         if ok:
             self._mark_synced_with_peer(peer, now)
         elif self._store.digests.count <= DATAGRAM_BUCKETS:

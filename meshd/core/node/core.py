@@ -428,9 +428,9 @@ class Node:
 
         return SyncSession(self.store, peer, merge_records)
 
-    def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
-        """Record the outcome of the anti-entropy exchange over TCP that a SyncWanted event requested."""
-        self.anti_entropy.sync_ended(peer, ok, now)
+    def sync_ended(self, peer: HostId, ok: bool, now: float, *, requested: bool = True) -> None:
+        """Record the outcome of a sync over TCP. ``requested`` is whether a SyncWanted event began it."""
+        self.anti_entropy.sync_ended(peer, ok, now, requested=requested)
         self._scheduler.flush(now)
 
     def distrust(self, why: str, now: float) -> None:

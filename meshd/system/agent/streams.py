@@ -214,11 +214,11 @@ class PeerStreamManager:
 
     # --- outgoing streams -----------------------------------------------------------------------------------
     async def sync(self, peer: HostId, address: Address) -> None:
-        """Exchange all differing records with ``peer`` over TCP, and tell the gossip core the outcome."""
-        await self.exchange(peer, address)
+        """Run a sync that the gossip core has requested."""
+        await self.exchange(peer, address, requested=True)
 
-    async def exchange(self, peer: HostId, address: Address) -> bool:
-        """Run ``sync``, and return whether this host has received all of the peer's records."""
+    async def exchange(self, peer: HostId, address: Address, *, requested: bool = False) -> bool:
+        """Exchange all differing records with ``peer`` over TCP. Return whether that succeeded."""
         ok = False
         try:
             if self._inbound_syncs[peer] > 0:
@@ -238,7 +238,7 @@ class PeerStreamManager:
             self._log_failure("sync failed", peer, address, error)
         finally:
             self._outbound_syncs.discard(peer)
-            self._node.sync_ended(peer, ok, self._gossip.now())
+            self._node.sync_ended(peer, ok, self._gossip.now(), requested=requested)
             self._gossip.pump()
         return ok
 

@@ -65,7 +65,7 @@ class Host(nullcontext):
     def pump(self):
         self.told.append("pump")
 
-    def sync_ended(self, *said):
+    def sync_ended(self, *said, **_):
         self.told.append(said)
 
     stream_pong = take_fetched = sync_ended

@@ -41,7 +41,7 @@ class End:
             rng=self.rng, now=trio.current_time(), trust=TrustCredentials(b"s" * 32, b"c" * 16, bytes), wall_offset_s=0.0,
         )  # fmt: skip
         self.ended, self.sessions = [], []
-        self.node.sync_ended = lambda peer, ok, now: self.ended.append(ok)
+        self.node.sync_ended = lambda peer, ok, now, requested: self.ended.append(ok)
         make_session = self.node.sync_session
 
         def sync_session(peer, now):
