@@ -48,7 +48,7 @@ def test_unicast_routes_are_read_with_all_their_devices_from_one_table_or_all(ne
         route add ::/0 dev b table 300
     """)  # fmt: skip
     default = RouteInfo(bytes(4), 0, (20,), 5, ip("192.0.2.9"), ip("192.0.2.1"), 16)
-    both = RouteInfo(ip("10.1.0.0"), 16, (20, 21), 0, b"", b"", 3)
+    both = RouteInfo(ip("10.1.0.0"), 16, (20, 21), 0, b"", b"", 3, hops=(ip("192.0.2.9"), b""))
     read = {table: sorted(hostroutes.read(link, AF_INET, table)) for table in (254, 300, 301, 0)}
     assert read == {254: [default], 300: [both], 301: [], 0: [default, both]}
     assert hostroutes.read(link, AF_INET6, 300) == [RouteInfo(bytes(16), 0, (21,), 1024, b"", b"", 3)]
