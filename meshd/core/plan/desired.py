@@ -148,7 +148,7 @@ def member_elements(view: View) -> Elements:
     senders = firewall_elements.member_vtep_elements(
         facts.vtep for host, facts in view.hosts.items() if host not in indirect
     )
-    return senders | firewall_elements.host_address_elements(view.hosts.values())
+    return senders | firewall_elements.host_address_elements(view.hosts, view.me)
 
 
 def networks_with_egress(here: Iterable[Network], version: int) -> Iterator[str]:

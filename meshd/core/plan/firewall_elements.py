@@ -1,7 +1,7 @@
 """Turns networks, endpoints and members into the set elements that the rules in firewall.py look up."""
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 from meshd.core.plan import linklocal, names
 from meshd.core.plan.elements import (
@@ -19,7 +19,7 @@ from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.request import option_value
-from meshd.model import Endpoint, HostFacts, Network
+from meshd.model import Endpoint, HostFacts, HostId, Network
 
 VNI_BYTES = 3
 LINK_LOCAL = bytes.fromhex("fe80000000000000")
@@ -203,10 +203,13 @@ def member_vtep_elements(vteps: Iterable[bytes]) -> Elements:
     return {build_element(set_name_for_ip("members", vtep), vtep): b"" for vtep in vteps}
 
 
-def host_address_elements(hosts: Iterable[HostFacts]) -> Elements:
-    """Return the nftables set elements for all addresses at which these hosts may take gossip or VXLAN."""
+def host_address_elements(hosts: Mapping[HostId, HostFacts], me: HostId) -> Elements:
+    """Return the nftables set elements for all addresses at which these hosts may take gossip or VXLAN.
+
+    This host's further addresses are left out, because packets to them never leave the host.
+    """
     return {
         build_element(set_name_for_ip("hosts", ip), ip): b""
-        for host in hosts
-        for ip in (host.vtep, *host.addresses, *host.nic_addresses)
+        for id_, host in hosts.items()
+        for ip in ((host.vtep,) if id_ == me else (host.vtep, *host.addresses, *host.nic_addresses))
     }
