@@ -16,7 +16,8 @@ from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import SERVICES
 from meshd.core.state.addresses.successors import line_of_succession, successor_of_forgotten
-from meshd.model import Item, Kind
+from meshd.model import Item, Kind, Rank
+from meshd.system.storage.bootcopy import build_store_from_entries
 from tests.support.years import RefusedError, address_of
 
 SUBNET = ipaddress.ip_network("10.9.0.0/26")
@@ -417,7 +418,8 @@ class History:
         for index in given:
             self.start(self.start_container, self.random.choice(others), index)
         await self.calm_down()
-        knew = {each.id for each in backup.records if isinstance(each, Item) and each.kind == Kind.MEMBER}
+        members = build_store_from_entries(backup.records, b"").all(Kind.MEMBER)
+        knew = {each.id for each in members if each.version.counter != Rank.LEFT}
         if self.restored or knew.isdisjoint(each.cluster.me for each in others):
             del self.backups[host]
             return
