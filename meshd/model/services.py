@@ -166,10 +166,13 @@ class DataLocation(Extensible, frozen=True, array_like=True, gc=False):
 
 
 CRASHES_MAX = 100  # per host
+# The values of ``Crash.reason`` that need their own advice. Other releases compare them too.
+WITHOUT_DOCKER = "Docker is not running"
+SIDECAR_CUT_OFF = "it lost its network when the container that it shares it with restarted"
 
 
 class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A container that has crashed, or keeps crashing (docker/containers/crashes.py)."""
+    """A container that went down unasked, or keeps crashing (docker/containers/crashes.py)."""
 
     id: Short  # Docker's id
     name: Short
@@ -189,5 +192,5 @@ class Crashes(Extensible, frozen=True, array_like=True, gc=False):
     """A host's crashed containers. Only that host writes them."""
 
     containers: Annotated[tuple[Crash, ...], msgspec.Meta(max_length=CRASHES_MAX)]
-    # PROJECT/SERVICE of the Compose containers that were stopped on purpose. Their services may be empty.
+    # The services whose last containers were stopped or removed on purpose (``stop_key`` in services/model).
     stopped: Annotated[tuple[Short, ...], msgspec.Meta(max_length=CRASHES_MAX)] = ()

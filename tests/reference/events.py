@@ -97,7 +97,7 @@ EVENTS = {
     "Problems": {
         "alarm": (
             "alarm text name",
-            "A problem began that `meshctl status` shows and `meshctl doctor` explains. `name` is present for a crashed container.",
+            "A problem began that `meshctl status` shows and `meshctl doctor` explains. `name` is present for a crashed container, and is `docker` if Docker is down.",
         ),
         "crash-cleared": (
             "name host",

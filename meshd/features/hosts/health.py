@@ -17,7 +17,7 @@ from meshd.errors import KernelError
 from meshd.features.hosts.address_checks import tcp_only_alarms
 from meshd.features.hosts.mtuwatch import MISMATCH, MtuWatch
 from meshd.features.networks import encryption
-from meshd.model import Crash, Crashes, HostId, Kind
+from meshd.model import WITHOUT_DOCKER, Crash, Crashes, HostId, Kind
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.notify import notify
@@ -29,6 +29,7 @@ SHUT = AlarmKind("forward-chain", check="other firewalls")
 UNSENT = AlarmKind("send-errors")
 STATUS_S = 5.0  # interval for updating the status line that `systemctl status` shows
 QUIET_STATUS_S = 25.0  # added to that interval while nothing happens
+START_DOCKER = "systemctl reset-failed docker; systemctl start docker"  # systemd limits failed starts
 REMOTE_CRASHES_MAX = 20  # limits the lines of `status` and the time series when a whole fleet crashes
 
 
@@ -77,6 +78,15 @@ def crashed_containers(tables: Tables) -> list[tuple[str, Crash]]:
     own = [(tables.host_name(tables.me), crash) for crash in found.pop(tables.me, ())]
     remote = [(tables.host_name(host), crash) for host in sorted(found) for crash in found[host]]
     return own + remote[:REMOTE_CRASHES_MAX]
+
+
+def docker_outages(tables: Tables) -> dict[str, list[str]]:
+    """Map the name of each host whose Docker is down to the containers that went down with it."""
+    return {
+        tables.host_name(host): names
+        for host, crashes in crashes_by_host(tables).items()
+        if (names := [each.name for each in crashes if each.reason == WITHOUT_DOCKER])
+    }
 
 
 def _kernel_errors(reconciler: Reconciler) -> list[KernelError | None]:

@@ -15,7 +15,7 @@ from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.hosts.health import crashed_containers
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.services.model.table import ServiceTable
-from meshd.model import Attachment, EndpointId, Kind
+from meshd.model import Attachment, Crashes, EndpointId, Kind
 from meshd.runtimes.docker.networksync import NetworkSync
 from meshd.runtimes.docker.ownership import may_be_dockers
 from meshd.system.agent.cluster import Cluster
@@ -157,7 +157,9 @@ class DockerFeature(Feature):
             Kind.DOCKER_NETWORK: sync.docker_changed,
         }
         yield Hooks(
-            index=dict.fromkeys((Kind.ATTACHMENT, Kind.DOCKER_NETWORK), self._detect_docker_use),
+            index=dict.fromkeys(
+                (Kind.ATTACHMENT, Kind.DOCKER_NETWORK, Kind.CRASHES), self._detect_docker_use
+            ),
             on_record=on_record,
             tasks=[self._follow_containers],
             jobs=[
@@ -202,7 +204,9 @@ class DockerFeature(Feature):
         return await (await self.load()).requesters.helper()
 
     def _detect_docker_use(self, change: Change) -> None:
-        if change.key.kind == Kind.DOCKER_NETWORK or _is_dockers_attachment(change):
+        # A crashed container can outlive its network.
+        has_crashes = change.key.id == self.cluster.me and change.body not in (None, Crashes(()))
+        if has_crashes or change.key.kind == Kind.DOCKER_NETWORK or _is_dockers_attachment(change):
             self._in_use.set()
 
     async def _follow_containers(self) -> None:
@@ -217,8 +221,10 @@ class DockerFeature(Feature):
 
     async def _review_names_and_alarms(self) -> None:
         if self.ctx is not None:
-            self.ctx.container_names.describer.review()
-            self.ctx.container_names.review()
+            names = self.ctx.container_names
+            names.describer.review()
+            names.review()
+            await names.crashes.review_outage(is_docker_down=names.is_docker_down())
             await self._update_split_projects_alarm()
 
     @on_demand

@@ -104,7 +104,7 @@ class Engine:
         ]  # fmt: skip
         with self.log.open("ab") as log:
             self._dockerd = subprocess.Popen(
-                self._argv(*command), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                self.argv(*command), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                 env={**self.host.environment(), "DOCKER_RAMDISK": "1"},  # no pivot_root where the root is a ramdisk
             )  # fmt: skip
         wait_for("dockerd answers", START_S, lambda: self.docker("version").returncode == 0)
@@ -166,14 +166,15 @@ class Engine:
         shutil.rmtree(self.dir, ignore_errors=True)
 
     # --- commands ---------------------------------------------------------------------------------------------
-    def _argv(self, *command: str) -> list[str]:
+    def argv(self, *command: str) -> list[str]:
+        """Return the command line that runs a command in the engine's namespaces."""
         assert self._containerd is not None
         return ["nsenter", f"--target={self._containerd.pid}", "--mount", "--uts", "--net", "--", *command]
 
     def inside(self, *command: str) -> int:
         """Run a command in the engine's namespaces and return its exit status."""
         return subprocess.run(
-            self._argv(*command), stdin=subprocess.DEVNULL, capture_output=True, check=False
+            self.argv(*command), stdin=subprocess.DEVNULL, capture_output=True, check=False
         ).returncode
 
     def docker(self, *args: str) -> subprocess.CompletedProcess[str]:
@@ -240,7 +241,7 @@ class Engine:
         config.write_text(f'[docker]\nsocket = "{self.socket}"\n')
 
         def start(peer: socket.socket) -> subprocess.Popen[bytes]:
-            argv = self._argv(sys.executable, "-m", "meshd", "--config", str(config), "--docker-names")
+            argv = self.argv(sys.executable, "-m", "meshd", "--config", str(config), "--docker-names")
             started.append(subprocess.Popen(["nice", "-n", "-10", *argv], stdin=peer))  # the unit's Nice=
             return started[-1]
 

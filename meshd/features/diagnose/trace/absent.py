@@ -15,6 +15,7 @@ from meshd.features.diagnose.stopped import (
     names_of,
     query_last_runs,
 )
+from meshd.features.hosts.health import START_DOCKER, docker_outages
 from meshd.model import EndpointId, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 
@@ -49,6 +50,11 @@ def describe_last_run(cluster: Cluster, run: ContainerLastRun) -> tuple[str, str
         what += time.strftime(", until %H:%M %Z" if then[:3] == now[:3] else ", until %F %H:%M %Z", then)
     if container.exit_code is not None:
         what += f" (exit code {container.exit_code})"
+    if container.host in docker_outages(cluster):
+        return (
+            what,
+            f"Docker is not running on {container.host}: fix the cause there, and run `{START_DOCKER}`",
+        )
     if not run.docker_name:
         return what, f"it was stopped, removed or disconnected; on {container.host}, start or attach it again"
     logs, start = (shell.quote_command("docker", verb, run.docker_name) for verb in ("logs", "start"))

@@ -14,7 +14,7 @@ from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change
 from meshd.features.hosts.health import crash_records
 from meshd.features.services.health.debounce import FaultHistory
-from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
+from meshd.features.services.model.table import Backend, ServiceId, ServiceTable, stop_key
 from meshd.model import Endpoint, EndpointId, HostId, Service, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.eventlog import endpoint_event_fields
@@ -136,18 +136,18 @@ class Monitor:
         )
 
     def crashes_changed(self, _: Change) -> None:
-        """Review the alarms, because a host's list of stopped Compose services may have changed."""
+        """Review the alarms, because a host's list of stopped services may have changed."""
         self._wake.set()
 
     def _unplanned_faults(self) -> dict[ServiceId, _ServiceFaultHistory]:
-        """Return the faults, except those of services whose containers were stopped on purpose."""
+        """Return the faults, except those of services whose containers were stopped or removed on purpose."""
         records = [record for _, record in crash_records(self._cluster)] if self._faults else []
         stopped = {name for record in records for name in record.stopped}
         stopped -= {crash.service for record in records for crash in record.containers}
         return {
             id_: faults
             for id_, faults in self._faults.items()
-            if id_ in self._table and (self._counts[id_].total() or self._table[id_].owner not in stopped)
+            if id_ in self._table and (self._counts[id_].total() or stop_key(self._table[id_]) not in stopped)
         }
 
     def outages(self) -> dict[tuple[str, str], bool]:
@@ -156,29 +156,33 @@ class Monitor:
         return {self._network_and_service_names(each): id_ in down for id_, each in self._table.items()}
 
     def _update_alarms(self) -> None:
-        down = []
-        flapping = []
+        down = {}  # by name: whether the service has no backends at all
+        flapping = {}
         partial = {}
         for id_, faults in self._unplanned_faults().items():
             name = "/".join(self._network_and_service_names(self._table[id_]))
             if faults.outage.flapping:
-                flapping.append(name)
+                flapping[name] = False
             elif faults.outage.present:
-                down.append(name)
+                down[name] = not self._counts[id_].total()
             elif faults.lost:
                 partial[name] = faults.lost, self._counts[id_].total()
-        self._report_down(sorted(down), "")
-        self._report_down(sorted(flapping), "repeatedly")
+        self._report_down(down, "")
+        self._report_down(flapping, "repeatedly")
         self._cluster.alarms.update(LOST_BACKENDS, _lost_backends_alarm(partial) if partial else None)
 
-    def _report_down(self, names: Sequence[str], how: str) -> None:
-        if not names:
+    def _report_down(self, is_empty: Mapping[str, bool], how: str) -> None:
+        if not (names := sorted(is_empty)):
             self._cluster.alarms.clear(NO_BACKENDS, how)
             return
         noun, verb = ("services", "have") if names[1:] else ("service", "has")
         summary = " ".join(filter(None, (noun, text_first(names, NAMED_MAX), how, verb, "no ready backend")))
         remedy = shell.meshctl("service", "inspect", names[0])
-        self._cluster.alarms.report(NO_BACKENDS(summary, "see why", remedy=remedy, subject=how), event=False)
+        hint = "see why"
+        if is_empty[names[0]]:
+            remove = shell.meshctl("service", "rm", names[0])
+            hint = f"if it is no longer needed, run `{remove}`; otherwise see why"
+        self._cluster.alarms.report(NO_BACKENDS(summary, hint, remedy=remedy, subject=how), event=False)
 
     def backends(self) -> dict[tuple[str, str, str], int]:
         """Return the backend counts by network, service and state. Zeros are omitted except for "ready"."""

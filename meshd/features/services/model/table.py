@@ -59,6 +59,11 @@ def may_have_unrecorded_label(endpoint: Endpoint) -> bool:
     return is_dockers and endpoint.declares is None and not endpoint.labels_pending
 
 
+def stop_key(service: Service) -> str:
+    """Return the name under which hosts record that a service's containers were stopped on purpose."""
+    return service.owner or service_id(service.network, service.name).hex()
+
+
 class ServiceTable(Mapping[ServiceId, Service]):
     """The services of all live networks, by id.
 

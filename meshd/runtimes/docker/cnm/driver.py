@@ -40,7 +40,7 @@ from meshd.runtimes.docker.cnm import protocol as cnm
 from meshd.runtimes.docker.compose import splitprojects
 from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.dns.dnsproxies import SANDBOX_PREFIX
-from meshd.runtimes.docker.helper.exits import STARTUP_S
+from meshd.runtimes.docker.helper.runs import STARTUP_S
 from meshd.system.agent.tables import Tables
 from meshd.system.http.body import convert_to_type, decode
 

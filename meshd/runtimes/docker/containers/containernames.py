@@ -35,7 +35,7 @@ from meshd.features.services.balancing.replyroutes import ReplyRoutes
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, Kind
 from meshd.runtimes.docker.containers import containerlabels
-from meshd.runtimes.docker.containers.crashes import CrashWatcher
+from meshd.runtimes.docker.containers.crashwatch import CrashWatcher
 from meshd.runtimes.docker.containers.describe import EndpointMetadataWriter
 from meshd.runtimes.docker.containers.labelstore import LabelStore
 from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
@@ -54,6 +54,7 @@ RETRY_S = 5.0
 LINE_MAX_BYTES = 1 << 20
 ALARM = AlarmKind("docker-names", check="names")
 PATIENCE_S = 15.0  # a restart of Docker or of the helper raises no alarm
+SILENT = "Docker does not answer, so meshd "
 UNREAD = "cannot read container names"
 RESTART = "systemctl restart meshd"
 
@@ -84,7 +85,9 @@ class ContainerNameSync:
         self.describer = EndpointMetadataWriter(cluster)
         self.proxies = DnsProxies(cluster, resolver, service_table)
         self.requesters = RequesterIdentifier(cluster, endpoint_ctx, self.proxies, self.wanted.set)
-        self.crashes = CrashWatcher(cluster, endpoint_ctx.former_addresses, self.requesters.saved_runs)
+        self.crashes = CrashWatcher(
+            cluster, endpoint_ctx.former_addresses, service_table, self.requesters.saved_runs
+        )
         self._labels = LabelStore(cluster.settings.host.state_dir)
         self._reply_routes = ReplyRoutes(cluster, service_table, self._add_routes_via_helper)
         self._failure: Exception | None = None  # why the names cannot be read
@@ -92,7 +95,7 @@ class ContainerNameSync:
 
     async def run(self) -> None:
         """Follow the container names for ever, reconnecting if the engine or the helper is down."""
-        if any(map(may_be_dockers, self._cluster.attachments.values())):
+        if self.crashes.is_watching() or any(map(may_be_dockers, self._cluster.attachments.values())):
             self.wanted.set()
         self.proxies.expected = True
         await self.wanted.wait()
@@ -143,12 +146,18 @@ class ContainerNameSync:
         is_denied = cluster.settings.docker.names and isinstance(self._failure, PermissionError)
         cluster.alarms.update(ALARM, alarm if is_denied or now - self._failing_since >= PATIENCE_S else None)
 
+    def is_docker_down(self) -> bool:
+        """Return whether the latest attempt to reach Docker has failed."""
+        if self._cluster.settings.docker.names:
+            return self._failure is not None and not isinstance(self._failure, PermissionError)
+        return bool(self.proxies.trouble)
+
     def _alarm(self) -> Alarm | None:
         settings = self._cluster.settings.docker
         failure = self._failure
         start_docker = f"start Docker, or correct [docker] socket in {self._cluster.source} and run"
         if self.proxies.trouble and not settings.names:
-            return ALARM(f"{UNREAD}: {self.proxies.trouble}", start_docker, remedy=RESTART)
+            return ALARM(f"{SILENT}{UNREAD}: {self.proxies.trouble}", start_docker, remedy=RESTART)
         if failure is None:
             return None
         if not settings.names:
@@ -160,7 +169,7 @@ class ContainerNameSync:
             )
         summary = f"{UNREAD}: {settings.socket}: {engine.describe_error(failure)}"
         if not isinstance(failure, PermissionError):
-            return ALARM(summary, start_docker, remedy=RESTART)
+            return ALARM(SILENT + summary, start_docker, remedy=RESTART)
         turn_off = shell.quote_command(
             "sed", "-i", r"s/\bnames *= *true/names = false/", self._cluster.source
         )

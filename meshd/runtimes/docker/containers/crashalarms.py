@@ -10,18 +10,21 @@ import trio
 from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import Unavailable
 from meshd.features.hosts import queries
-from meshd.features.hosts.health import crashed_containers, crashes_by_host
-from meshd.model import Crash, Kind
+from meshd.features.hosts.health import START_DOCKER, crashed_containers, crashes_by_host, docker_outages
+from meshd.model import SIDECAR_CUT_OFF, Crash, Kind, text_first
 from meshd.shell import quote_command
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.query import Query
+from meshd.system.agent.tables import Tables
 from meshd.system.http.route import RequestContext, Route
 
 CRASHED = AlarmKind("container-crashed", check="containers")
+DOCKER_DOWN = AlarmKind("docker-down", check="containers")
 DISMISS = Query("dismiss-crashes", NoneType, int, timeout_s=5.0)
 GOSSIP_S = 2.0
 POLL_S = 0.05
+NAMED_MAX = 5
 
 
 class CrashAlarms:
@@ -39,22 +42,39 @@ class CrashAlarms:
     async def _run(self) -> None:
         alarms = self._cluster.alarms
         events = self._cluster.events
-        raised: dict[str, tuple[str, Crash]] = {}
+        raised: dict[str, tuple[str, Alarm]] = {}
         while True:
             self._changed = trio.Event()
             over = raised
             raised = {}
-            for host, crash in crashed_containers(self._cluster):
-                alarm = _alarm(host, crash)
-                raised[alarm.subject] = host, crash
+            for name, alarm in _alarms(self._cluster):
+                raised[alarm.subject] = name, alarm
                 over.pop(alarm.subject, None)
                 if alarm not in alarms.active():
                     alarms.report(alarm, event=False)
-                    events.publish("alarm", name=crash.name, alarm=CRASHED.code, text=alarm.text)
-            for subject, (host, crash) in over.items():
-                alarms.clear(CRASHED, subject)
-                events.publish("crash-cleared", name=crash.name, host=host)
+                    events.publish("alarm", name=name, alarm=alarm.kind.code, text=alarm.text)
+            for name, alarm in over.values():
+                alarms.clear(alarm.kind, alarm.subject)
+                events.publish("crash-cleared", name=name, host=alarm.host)
             await self._changed.wait()
+
+
+def _alarms(tables: Tables) -> Iterator[tuple[str, Alarm]]:
+    """Yield the alarms, each with the name of what is down. A host whose Docker is down gets only one."""
+    outages = docker_outages(tables)
+    for host, names in outages.items():
+        alarm = DOCKER_DOWN(
+            f"Docker is not running on {host}, so its containers are down: {text_first(names, NAMED_MAX)}",
+            "see why with `journalctl -u docker`, "
+            "then either run `meshctl status --dismiss`, or fix the cause and run",
+            remedy=START_DOCKER,
+            subject=host,
+            host=host,
+        )
+        yield "docker", alarm
+    for host, crash in crashed_containers(tables):
+        if host not in outages:
+            yield crash.name, _alarm(host, crash)
 
 
 def _alarm(host: str, crash: Crash) -> Alarm:
@@ -64,10 +84,11 @@ def _alarm(host: str, crash: Crash) -> Alarm:
     state = "keeps crashing" if crash.is_loop else f"{ended} {when}"
     look = ("logs",) if has_exited else ("inspect", "--format", "{{json .State}}")
     why = quote_command("docker", *look, crash.name)
+    is_running = crash.is_loop or crash.reason == SIDECAR_CUT_OFF
     return CRASHED(
         f"{crash.name} on {host} {state} ({crash.reason})",
         f"see why with `{why}`, then either run `meshctl status --dismiss`, or fix the cause and run",
-        remedy=quote_command("docker", "restart" if crash.is_loop else "start", crash.name),
+        remedy=quote_command("docker", "restart" if is_running else "start", crash.name),
         subject=f"{host} {crash.id}",
         host=host,
     )
@@ -88,7 +109,7 @@ async def _dismiss_crashes(cluster: Cluster, call: RequestContext) -> DismissedC
             "run meshctl status --dismiss on that host",
         )
     with trio.move_on_after(GOSSIP_S):  # the caller's next request should see the result
-        while any(alarm.kind is CRASHED for alarm in cluster.alarms.active()):  # noqa: ASYNC110
+        while any(alarm.kind in (CRASHED, DOCKER_DOWN) for alarm in cluster.alarms.active()):  # noqa: ASYNC110
             await trio.sleep(POLL_S)
     return DismissedCrashes(sum(answers.values()))
 

@@ -1,28 +1,22 @@
-"""Decides which of this host's containers have crashed, and gossips the list. crashalarms.py reports it."""
+"""Decides whether a container went down without anyone asking. No I/O.
 
-import math
-from collections.abc import Awaitable, Callable, Container, Sequence
+Docker's flag HasBeenManuallyStopped (``SavedRun.signalled``) does not answer that. Any `docker kill` sets it,
+even with SIGHUP, and so does a dockerd that ends the containers of a predecessor that was killed. Only a
+manual start clears it, and on a full disk it is not saved. Nor do the events, because dockerd's own shutdown
+looks like `docker stop`. So meshd remembers the containers that it last saw running, and compares.
+"""
+
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
-import structlog
-import trio
+import msgspec
 from msgspec.structs import replace
 
-from meshd.core.state import compose
-from meshd.errors import MeshdError
-from meshd.features.addresses.former import FormerAddresses
-from meshd.model import CRASHES_MAX, Crash, Crashes, Item, Kind, Version
-from meshd.runtimes.docker.helper.datadir import LOST_EXIT_CODE
-from meshd.runtimes.docker.helper.exits import ContainerExit, SavedRun, SavedRuns
-from meshd.system.agent.cluster import Cluster
+from meshd.model import SIDECAR_CUT_OFF, Crash
+from meshd.runtimes.docker.helper.exits import ContainerExit
+from meshd.runtimes.docker.helper.runs import SavedRun
 
-log = structlog.get_logger("meshd.docker")
-
-SETTLE_S = 2.0  # events come in bursts, and at a shutdown, containers may end just before dockerd does
 KILLED_EXIT_CODE = 137
-POLL_S = 5.0
-FIRST_START_S = 600.0  # how long Compose may wait for dependencies before it starts a new container
-RETRY_MAX_S = 300.0
 LOOP_CRASHES = 3  # this many within LOOP_WINDOW_S are a crash loop
 LOOP_WINDOW_S = 3600.0
 AT_ONCE_S = 3.0  # in a loop, a run this short is a crash even if its exit code is 0
@@ -30,44 +24,84 @@ STABLE_RUNS = 3  # a loop has ended once the container has run this many times a
 STABLE_MIN_S = 20
 STABLE_MAX_S = 1800
 RECENT_S = 24 * 3600  # an upgrade must not raise alarms about containers that were abandoned long ago
-EXITS_KEPT = 6  # per container
-CONTAINERS_KEPT = 1024
+JOB_MAX_S = 600.0  # a job may pass a health check too, so only a longer run shows that it is a server
+LEFT_DOWN = "not started again after Docker or the host restarted"
+
+
+class Sighting(msgspec.Struct, frozen=True):
+    """A container as meshd last saw it running."""
+
+    name: str
+    dockerd_started_at: float  # Unix time; identifies the dockerd under which it ran
+    service: str = ""  # PROJECT/SERVICE, if the container is from Compose
+    signalled: bool = False  # Docker's flag was set already, so it cannot show a later stop
 
 
 class Circumstances(NamedTuple):
-    """The facts beyond a container's own state that decide whether it has crashed."""
+    """The facts beyond a container's own state that decide whether it has crashed. Keys are container ids."""
 
     now: float  # Unix time
     dockerd_started_at: float
-    servers: Container[str]  # the ids of containers that are known not to be finished jobs
-    is_project_running: Callable[[str], bool]
+    running: Mapping[str, Sighting]  # as of the previous review
+    backends: Container[str]  # the containers whose label declared a service
+    healthy: Container[str]  # the containers that passed their health check until they ended
 
 
 def judge(
     run: SavedRun, exits: Sequence[ContainerExit], known: Crash | None, facts: Circumstances
 ) -> Crash | None:
     """Return a container's crash, if it has one. ``known`` is the previous result."""
+    if run.running and run.cut_off_at:
+        crash = Crash(run.id, run.name, SIDECAR_CUT_OFF, int(run.cut_off_at * 1000), service=run.service)
+        return known if known and known.ended_ms == crash.ended_ms else crash
     if run.running or run.restarting:
         return _crash_loop(run, exits, known if known and known.is_loop else None, facts.now)
     ended_ms = int(run.ended_at * 1000)
     if known and known.ended_ms == ended_ms:
         return replace(known, name=run.name)
-    last = exits[-1] if exits and exits[-1].ended_at >= run.ended_at else None
-    # The files also count a reload signal as a stop. The events miss a stop between two restarts.
-    was_stopped = run.signalled and (last is None or last.requested or run.restarts)
-    has_finished = run.exit_code == 0 and run.id not in facts.servers
-    if was_stopped or has_finished or facts.now - run.ended_at > RECENT_S:
-        return None
-    was_lost = run.exit_code == LOST_EXIT_CODE and run.started_at < facts.dockerd_started_at
+    reason = _why_down(run, exits, facts)
+    is_news = run.id in facts.running or facts.now - run.ended_at < RECENT_S
+    return Crash(run.id, run.name, reason, ended_ms, service=run.service) if reason and is_news else None
+
+
+def _why_down(run: SavedRun, exits: Sequence[ContainerExit], facts: Circumstances) -> str:
+    """Say why a stopped container is down, or return "" if it is meant to be."""
+    last = _last_exit(run, exits)
+    seen = facts.running.get(run.id)
+    own_exit = last if last and not last.requested else None
     if run.start_failed:
-        reason = "Docker could not start it"
-    elif run.ended_at >= facts.dockerd_started_at and not was_lost:
-        reason = _exit_reason(run)
-    elif was_lost or (run.service and facts.is_project_running(run.service.partition("/")[0])):
-        reason = "not started again after Docker or the host restarted"
-    else:
-        return None
-    return Crash(run.id, run.name, reason, ended_ms, service=run.service)
+        if own_exit and run.restarts:
+            return f"{_exit_reason(own_exit)}, and Docker could not restart it"
+        return "Docker could not start it"
+    if not run.started_at or was_stopped(run, exits, facts):
+        return ""
+    if seen and seen.dockerd_started_at < facts.dockerd_started_at and not own_exit:
+        return LEFT_DOWN
+    was_serving = run.id in facts.healthy and run.ended_at - run.started_at > JOB_MAX_S
+    is_server = run.is_server or run.id in facts.backends or was_serving
+    return _exit_reason(run) if run.exit_code or is_server else ""
+
+
+def was_stopped(run: SavedRun, exits: Sequence[ContainerExit], facts: Circumstances) -> bool:
+    """Return whether someone asked Docker to stop a container that no longer runs."""
+    last = _last_exit(run, exits)
+    if last and is_deliberate(last, facts):
+        return True
+    # The flag covers a stop while meshd was down, between two restarts, or just before dockerd's shutdown.
+    seen = facts.running.get(run.id)
+    was_reloaded = (seen and seen.signalled) or (last and last.reloaded and not last.requested)
+    was_orphaned = seen and not last and seen.dockerd_started_at < facts.dockerd_started_at <= run.ended_at
+    return run.signalled and not was_reloaded and not was_orphaned
+
+
+def is_deliberate(ended: ContainerExit, facts: Circumstances) -> bool:
+    """Return whether an exit was requested, and dockerd kept running."""
+    return ended.requested and ended.ended_at >= facts.dockerd_started_at
+
+
+def _last_exit(run: SavedRun, exits: Sequence[ContainerExit]) -> ContainerExit | None:
+    """Return the exit that ended a run, if meshd saw it."""
+    return exits[-1] if exits and exits[-1].ended_at >= run.ended_at else None
 
 
 def _crash_loop(
@@ -101,100 +135,3 @@ def _exit_reason(ended: SavedRun | ContainerExit) -> str:
         return code
     was_killed = ended.exit_code == KILLED_EXIT_CODE
     return f"out of memory, {code}" if was_killed else f"{code}, after one of its processes ran out of memory"
-
-
-class CrashWatcher:
-    """Keeps this host's CRASHES record up to date. ``read`` returns None if Docker's state is unknown."""
-
-    def __init__(
-        self, cluster: Cluster, formers: FormerAddresses, read: Callable[[], Awaitable[SavedRuns | None]]
-    ) -> None:
-        self._cluster = cluster
-        self._formers = formers
-        self._read = read
-        self._exits: dict[str, list[ContainerExit]] = {}  # by container id, least recently ended first
-        self._changed = trio.Event()
-        self._writing = trio.Lock()
-
-    def containers_changed(self) -> None:
-        """Review the containers soon."""
-        self._changed.set()
-
-    def note_exit(self, ended: ContainerExit) -> None:
-        """Remember an exit. If the container was on a meshd network, also log it and publish an event."""
-        cluster = self._cluster
-        self._exits[ended.id] = [*self._exits.pop(ended.id, ()), ended][-EXITS_KEPT:]
-        if len(self._exits) > CONTAINERS_KEPT:
-            del self._exits[next(iter(self._exits))]
-        ours = [each.container for each in cluster.attachments.values() if each.container]
-        ours += (each.container for each in self._formers.values())
-        if any(each.id == ended.id or each.name == ended.name for each in ours):
-            fields = {
-                "name": ended.name,
-                "exit_code": ended.exit_code,
-                "out_of_memory": ended.out_of_memory,
-                "requested": ended.requested,
-            }
-            log.info("container exited", **fields)
-            cluster.events.publish("container-exited", **fields)
-
-    async def run(self) -> None:
-        """Review the containers after Docker's events, and at intervals while one of them has a problem."""
-        delay_s = math.inf
-        retry_s = POLL_S
-        while True:
-            with trio.move_on_after(delay_s):
-                await self._changed.wait()
-                await trio.sleep(SETTLE_S)
-            self._changed = trio.Event()
-            delay_s = retry_s = min(2 * retry_s, RETRY_MAX_S)
-            if saved := await self._read():
-                try:
-                    delay_s = POLL_S if await self._review(saved) else math.inf
-                    retry_s = POLL_S
-                except MeshdError as error:
-                    log.warning("cannot report crashed containers", error=error.what, seldom=True)
-
-    async def _review(self, saved: SavedRuns) -> bool:
-        """Update the record. Return whether the result can change without an event."""
-        now = self._cluster.clock.wall_ms() / 1000
-        servers = {each.container.id for each in self._formers.values() if each.serving or each.rebooted}
-        facts = Circumstances(now, saved.dockerd_started_at, servers, self._is_project_running)
-        async with self._writing:
-            known = {each.id: each for each in self._published().containers}
-            judged = (judge(run, self._exits.get(run.id, ()), known.get(run.id), facts) for run in saved.runs)
-            crashes = sorted([*filter(None, judged)][:CRASHES_MAX], key=lambda each: each.name)
-            stopped = {run.service for run in saved.runs if run.signalled and not run.running} - {""}
-            await self._publish(Crashes(tuple(crashes), tuple(sorted(stopped)[:CRASHES_MAX])))
-        # A failed start may cause no event.
-        is_start_due = any(
-            run.restarting or (not run.started_at and now - run.ended_at < FIRST_START_S)
-            for run in saved.runs
-        )
-        return is_start_due or any(each.is_loop or not each.dismissed for each in crashes)
-
-    def _is_project_running(self, project: str) -> bool:
-        endpoints = self._cluster.endpoints.values()
-        return any(compose.identity_from_labels(each.labels).project == project for each in endpoints)
-
-    async def dismiss(self) -> int:
-        """Stop reporting the current crashes, and return their number. Raises Unavailable (disk)."""
-        async with self._writing:
-            before = self._published()
-            dismissed = tuple(replace(each, dismissed=True) for each in before.containers)
-            await self._publish(replace(before, containers=dismissed))
-        return sum(not each.dismissed for each in before.containers)
-
-    def _published(self) -> Crashes:
-        item = self._cluster.store.get(Kind.CRASHES, self._cluster.me)
-        return item.body if item and isinstance(item.body, Crashes) else Crashes(())
-
-    async def _publish(self, body: Crashes) -> None:
-        cluster = self._cluster
-        if body != self._published():
-            before = cluster.store.get(Kind.CRASHES, cluster.me)
-            # The counter follows the wall clock, so that it keeps rising even if this host loses its disk.
-            counter = max(before.version.counter + 1 if before else 0, cluster.clock.wall_ms())
-            await cluster.writer.commit(
-                [Item(Kind.CRASHES, cluster.me, Version(0, counter, cluster.me), body)]
-            )

@@ -28,8 +28,8 @@ from meshd.runtimes.docker.dns.dnsproxies import JOIN_S, START_S, DnsProxies
 from meshd.runtimes.docker.helper import engine, joining, starts
 from meshd.runtimes.docker.helper.datadir import DockerdInfo, SavedContainerConfig
 from meshd.runtimes.docker.helper.engine import ContainerFacts
-from meshd.runtimes.docker.helper.exits import SavedRuns
 from meshd.runtimes.docker.helper.helperlink import HelperError, HelperLink, Verb
+from meshd.runtimes.docker.helper.runs import SavedRuns
 from meshd.runtimes.docker.helper.starts import ContainerStartQuery, Survey
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
@@ -178,11 +178,11 @@ class RequesterIdentifier:
             found |= msgspec.json.decode(words[0], type=dict[str, SavedContainerConfig])
         return found
 
-    async def saved_runs(self) -> SavedRuns | None:
-        """Return Docker's state of the containers that may have crashed. None if it cannot be read."""
+    async def saved_runs(self, crashed: tuple[str, ...]) -> SavedRuns | None:
+        """Return the state of the containers that may have crashed, or are known to. None if unreadable."""
         if self._installation is None:
             return None
-        question = ContainerStartQuery(self._installation, binding.bound_networks(self._cluster))
+        question = ContainerStartQuery(self._installation, binding.bound_networks(self._cluster), crashed)
         words = await self._ask_helper_or_docker("exits", question)
         return msgspec.json.decode(words[0], type=SavedRuns) if words else None
 

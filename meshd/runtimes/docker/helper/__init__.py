@@ -6,6 +6,6 @@ helperlink.py. A helper of an earlier release may outlive an upgrade, so those m
 * Names and labels: engine.py reads them, and joining.py does so before a container's first packet.
 * Former addresses: starts.py finds the container for which dockerd requests an address.
 * DNS: intercept.py opens sockets inside a container, and sandboxes.py follows what Docker's resolver knows.
-* Crashes: exits.py reads how containers ended.
+* Crashes: exits.py sees containers end, and runs.py reads their state.
 * Compose projects: projects.py lists their containers and volumes.
 """

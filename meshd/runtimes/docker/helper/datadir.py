@@ -18,10 +18,13 @@ import stat
 import time
 from datetime import datetime
 from pathlib import Path
+from typing import TypeVar, cast
 
 import msgspec
 
 from meshd.core.state import compose
+
+T = TypeVar("T")
 
 CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 LOST_EXIT_CODE = 255  # after a power cut, dockerd saves this code with the time of its own start
@@ -77,6 +80,7 @@ class _Network(msgspec.Struct, frozen=True):
 
 class _Networks(msgspec.Struct, frozen=True):
     Networks: dict[str, _Network] | None = None
+    SandboxKey: str = ""  # the path of the container's network namespace
 
 
 class _State(msgspec.Struct, frozen=True):
@@ -112,6 +116,18 @@ class SavedContainerConfig(msgspec.Struct, frozen=True):
     Created: str = ""
 
 
+class _RestartPolicy(msgspec.Struct, frozen=True):
+    Name: str = ""
+
+
+class SavedHostConfig(msgspec.Struct, frozen=True):
+    """A container's hostconfig.json."""
+
+    NetworkMode: str = ""  # "container:ID" for a sidecar, which shares that container's network
+    RestartPolicy: _RestartPolicy = _RestartPolicy()
+    PortBindings: dict[str, object] | None = None
+
+
 def unix_time(text: str) -> float:
     """Parse one of Docker's timestamps. Return 0 if it is unset or invalid."""
     try:
@@ -135,10 +151,11 @@ class ContainerFiles:
 
     def saved(self) -> SavedContainerConfig:
         """Return the container's state as of its last start or stop."""
-        with contextlib.suppress(OSError, ValueError, RecursionError):
-            found = os.stat(path := f"{self.folder}/config.v2.json")
-            return _read_container_config(path, (found.st_ctime_ns, found.st_ino, found.st_size))
-        return SavedContainerConfig()
+        return _read_json(f"{self.folder}/config.v2.json", SavedContainerConfig)
+
+    def host_config(self) -> SavedHostConfig:
+        """Return the options of `docker run` that concern the host."""
+        return _read_json(f"{self.folder}/hostconfig.json", SavedHostConfig)
 
     def name(self) -> str:
         """Return the container's name."""
@@ -211,9 +228,18 @@ class ContainerFiles:
         return f"{root}/overlay2/{name[:64].decode(errors='replace')}"
 
 
+def _read_json(path: str, form: type[T]) -> T:
+    """Decode a file, or return the defaults of ``form`` if the file is missing or unreadable."""
+    with contextlib.suppress(OSError, ValueError, RecursionError):
+        found = os.stat(path)
+        version = (found.st_ctime_ns, found.st_ino, found.st_size)
+        return cast("T", _decode_file(path, cast("type", form), version))
+    return form()
+
+
 @functools.lru_cache(4096)
-def _read_container_config(path: str, _version: tuple[int, ...]) -> SavedContainerConfig:
-    return msgspec.json.decode(Path(path).read_bytes(), type=SavedContainerConfig)
+def _decode_file(path: str, form: type, _version: tuple[int, ...]) -> object:
+    return msgspec.json.decode(Path(path).read_bytes(), type=form)
 
 
 def _file_ctime_ns(path: str) -> int:

@@ -16,7 +16,7 @@
     locked IDS      list those of the containers that dockerd has locked
     hold JSON       make containers wait for their turn when they start (start_queue.py)
     stopped JSON    give the saved state of those of the containers that are stopped
-    exits JSON      list the containers that may have crashed (exits.py)
+    exits JSON      list the containers that may have crashed (runs.py)
     joining JSON    describe the starting container that has an endpoint (joining.py)
     member JSON     name that container
     compose JSON    list a Compose project's containers and volumes (projects.py)

@@ -13,7 +13,7 @@ from urllib.parse import quote
 import msgspec
 import trio
 
-from meshd.runtimes.docker.helper import engine, exits
+from meshd.runtimes.docker.helper import engine, runs
 from meshd.runtimes.docker.helper.datadir import CONTAINER_ID, ContainerFiles, DockerdInfo
 from meshd.runtimes.docker.helper.start_queue import ContainerStartQueue
 
@@ -32,7 +32,8 @@ class ContainerStartQuery(msgspec.Struct, frozen=True):
 
     installation: DockerdInfo
     networks: frozenset[str]  # Docker's ids of the networks whose addresses meshd assigns
-    containers: tuple[str, ...] = ()  # the ids of those whose former address is free, or that are stopping
+    # The ids of the containers whose former address is free, that are stopping, or that have crashed.
+    containers: tuple[str, ...] = ()
     requested: frozenset[str] = frozenset()  # those of ``networks`` that the request may be for
     booting: bool = False  # dockerd has just started, so its files may have been moved or restored
 
@@ -79,8 +80,8 @@ class StartingContainerFinder:
         self._networks, installation = asked.networks, asked.installation.with_verified_paths()
         running, stopped = await trio.to_thread.run_sync(_running_and_stopped, installation)
         if verb == "stopped":
-            saved = {each.id: each.saved() for each in stopped if each.id in asked.containers}
-            return [msgspec.json.encode({id_: each for id_, each in saved.items() if each.Name}).decode()]
+            files = [each for each in (*stopped, *running) if each.id in asked.containers]
+            return [msgspec.json.encode(await runs.read_stopped(self._path, files)).decode()]
         if verb == "survey":
             return [msgspec.json.encode(await self._find_candidates(asked, running, stopped)).decode()]
         async with self._lock:
@@ -96,14 +97,14 @@ class StartingContainerFinder:
         self._turns.hold(ours, filter(CONTAINER_ID.fullmatch, asked.containers))
         return []
 
-    async def _saved_runs(self, asked: ContainerStartQuery) -> exits.SavedRuns:
+    async def _saved_runs(self, asked: ContainerStartQuery) -> runs.SavedRuns:
         # While dockerd starts or shuts down, its containers look crashed. It does not answer at those times.
         installation = asked.installation.with_verified_paths()
         networks = await engine.get(self._path, "/networks", list[_Network])
         ours = asked.networks | {each.Name for each in networks if each.Id in asked.networks}
-        runs = await trio.to_thread.run_sync(exits.read_saved_runs, installation, ours)
+        found = await runs.read_runs(self._path, installation, ours, asked.containers)
         await engine.get_bytes(self._path, "/_ping")
-        return exits.SavedRuns(runs[:LISTED_MAX], installation.started_at())
+        return msgspec.structs.replace(found, runs=found.runs[:LISTED_MAX])
 
     async def _find_candidates(
         self, asked: ContainerStartQuery, running: list[ContainerFiles], stopped: list[ContainerFiles]
