@@ -56,6 +56,7 @@ class DiagnoseFeature(Feature):
         self.tables: Tables = self.cluster
         self.reconciler, self.kernel = self.cluster.reconciler, self.cluster.kernel
         self.removals: dict[HostId, float] = {}  # when each host last removed a Docker container's endpoint
+        self.started_at: float = self.cluster.clock.now()
         self.fdb_listings = SingleFlightByKey(self._encode_fdb_entries)
 
     def hooks(self) -> Iterator[Hooks]:

@@ -103,13 +103,15 @@ async def list_stopped_containers(cluster: Cluster) -> StoppedContainers:
 
 
 async def _list_stopped(
-    cluster: Cluster, removals: Mapping[HostId, float], call: RequestContext
+    cluster: Cluster, removals: Mapping[HostId, float], started_at: float, call: RequestContext
 ) -> StoppedContainers:
     """List the Docker containers that have stopped and were not removed, on all hosts."""
     if not call.switch("recent"):
         return await list_stopped_containers(cluster)
-    latest = sorted(removals, key=removals.__getitem__)[-RECENT_HOSTS_MAX:]
-    hosts = [host for host in latest if cluster.clock.now() - removals[host] < RECENT_S]
+    # Any host may have removed an endpoint just before this daemon started.
+    times = {host: started_at for host in cluster.alive() if host != cluster.me} | dict(removals)
+    latest = sorted(times, key=times.__getitem__)[-RECENT_HOSTS_MAX:]
+    hosts = [host for host in latest if cluster.clock.now() - times[host] < RECENT_S]
     runs, warnings = await query_last_runs(
         cluster, StoppedContainersQuery(within_s=RECENT_S), [cluster.me, *hosts]
     )

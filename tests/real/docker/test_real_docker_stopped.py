@@ -39,6 +39,9 @@ def test_stopped_containers_are_reported_also_after_a_rollback(engines):
         wait_for("the list", SOON_S, lambda: listed() == expected)
         summary = ", 2 stopped containers (db on host2, broken on host2)\n"
         wait_for("the status", SOON_S, lambda: summary in here.meshctl("status").stdout)
+        here.stop()
+        here.start()
+        wait_for("the status after a restart", SOON_S, lambda: summary in here.meshctl("status").stdout)
 
         with released_package(there.lab, WITHOUT_LAST_RUNS) as earlier:
             there.stop()

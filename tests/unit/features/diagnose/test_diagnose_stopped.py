@@ -102,18 +102,26 @@ async def test_only_a_pause_or_a_failed_health_check_makes_a_container_unhealthy
     assert unhealthy_containers(hosts[0]) == [db, UnhealthyShape("wiki-job-1", "host3")]
 
 
+async def recent(host):
+    call = SimpleNamespace(switch=lambda name: name == "recent")
+    diagnose = host.features.diagnose
+    found = await stopped.ROUTES[0].handler(host, diagnose.removals, diagnose.started_at, call)
+    return found.warnings + [each.host for each in found.containers]
+
+
+async def test_a_stop_from_before_the_daemons_start_is_recent(hosts):
+    await (await Container(hosts[1], "wiki/db").start()).stop()
+    hosts[0].features.diagnose.removals.clear()
+    assert await recent(hosts[0]) == ["host2"]
+
+
 async def test_for_recent_stops_only_hosts_that_lost_an_endpoint_are_asked(hosts):
     one, two, three = hosts
-
-    async def recent():
-        call = SimpleNamespace(switch=lambda name: name == "recent")
-        found = await stopped.ROUTES[0].handler(one, one.features.diagnose.removals, call)
-        return found.warnings + [each.host for each in found.containers]
-
+    one.world.time += stopped.RECENT_S + 1
     for host in (one, two):
         await (await Container(host, "wiki/db").start()).stop()
     del three.peers.handlers[stopped.LAST_RUNS.name]  # asking it would cause a warning
-    assert await recent() == ["host1", "host2"]
+    assert await recent(one) == ["host1", "host2"]
     one.world.time += stopped.RECENT_S + 1
     del two.peers.handlers[stopped.LAST_RUNS.name]
-    assert await recent() == []
+    assert await recent(one) == []
