@@ -45,9 +45,12 @@ groups:
             for {{ $value | humanizeDuration }}
           action: "Check that TCP port 7947 is open between the hosts. On that host, run: meshctl doctor"
       - alert: MeshdHealth
-        # Crashed containers have their own alerts.
+        # Subtracts the findings that have their own alerts: one per crashed container, but only one for
+        # all containers of a host whose Docker is down.
         expr: >-
-          (meshd_health_findings - count without (host, container, state, reason) (meshd_container_crashed)
+          (meshd_health_findings - count without (host, container, state, reason)
+          (meshd_container_crashed{reason!="Docker is not running"}
+          or max without (container) (meshd_container_crashed{reason="Docker is not running"}))
           or meshd_health_findings) > 0
         for: 10m
         labels: {severity: warning}
@@ -73,8 +76,17 @@ groups:
         annotations:
           summary: "{{ $value }} hosts see no ready backend of service {{ $labels.network }}/{{ $labels.service }}"
           action: "Run: meshctl service inspect {{ $labels.network }}/{{ $labels.service }}"
+      - alert: MeshdDockerDown
+        expr: max by (host) (meshd_container_crashed{reason="Docker is not running"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Docker is not running on {{ $labels.host }}, and its containers are down"
+          action: "On {{ $labels.host }}, run: systemctl status docker; journalctl -u docker"
       - alert: MeshdContainerCrashed
-        expr: max by (host, container, reason) (meshd_container_crashed{state="exited"})
+        expr: >-
+          max by (host, container, reason)
+          (meshd_container_crashed{state="exited", reason!="Docker is not running"})
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -87,3 +99,17 @@ groups:
         annotations:
           summary: "{{ $labels.container }} on {{ $labels.host }} keeps crashing"
           action: "On {{ $labels.host }}, run: docker logs {{ $labels.container }}; meshctl status"
+      - alert: MeshdContainerUnhealthy
+        expr: max by (host, container) (meshd_container_unhealthy{state!="paused"})
+        for: 5m  # an application may fail its checks while it starts
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.container }} on {{ $labels.host }} fails its health check"
+          action: "On {{ $labels.host }}, run: docker logs {{ $labels.container }}; meshctl status"
+      - alert: MeshdContainerPaused
+        expr: max by (host, container) (meshd_container_unhealthy{state="paused"})
+        for: 10m  # `docker commit` and some backups pause a container
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.container }} on {{ $labels.host }} is paused"
+          action: "On {{ $labels.host }}, run: docker unpause {{ $labels.container }}"

@@ -13,7 +13,7 @@ from meshd.api.metrics import (
     seconds_since_digest_match,
 )
 from meshd.api.routes import OWN_ROUTES
-from meshd.api.status import status
+from meshd.api.status import status, unhealthy_series
 from meshd.assembly import Features
 from meshd.features.base import Feature, Metric
 from meshd.features.hosts.expiry import FailedHostExpiry
@@ -79,6 +79,10 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
            ("kind",)),
     Metric("network_endpoints", "Number of this host's endpoints on each network.",
            lambda api: local_endpoint_counts(api.cluster), ("network",)),
+    Metric("container_unhealthy",
+           "1 for each container in the cluster that is `paused`, `unhealthy` according to Docker, "
+           "or `failing` a service's health check.",
+           lambda api: unhealthy_series(api.cluster), ("host", "container", "state")),
 )  # fmt: skip
 
 
@@ -106,6 +110,7 @@ class ApiFeature(Feature):
             self.mtu_watch,
             self.offload,
             self.service_table,
+            features.services.monitor,
             self.pod_enforcer,
             self.accelerator,
         )

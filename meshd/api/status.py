@@ -5,14 +5,16 @@ from collections import Counter
 import msgspec
 
 from meshd import __version__
+from meshd.core.state.readiness import Health
 from meshd.core.swim.members import State
 from meshd.features.acceleration.feature import AccelerationSwitch
 from meshd.features.acceleration.status import AccelerationShape
 from meshd.features.hosts.admission_checks import JoinRefusal, join_refusal
 from meshd.features.hosts.checksums import ChecksumOffloadTester
-from meshd.features.hosts.health import crashed_containers, health, is_repairable
+from meshd.features.hosts.health import REMOTE_CRASHES_MAX, crashed_containers, health, is_repairable
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.networks import networks
+from meshd.features.services.health.monitor import Monitor
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import text_id
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
@@ -80,19 +82,28 @@ class OffloadShape(msgspec.Struct, frozen=True):
 
 
 class UnhealthyShape(msgspec.Struct, frozen=True, order=True):
-    """A container that is paused, or fails Docker's or a service's health check."""
+    """A container that runs but does not work.
+
+    ``state`` is "paused", "unhealthy" if it fails Docker's health check, or "failing" if it fails only a
+    service's.
+    """
 
     name: str
     host: str
+    state: str
 
 
 class CrashedShape(msgspec.Struct, frozen=True):
-    """A container that has crashed or, if it is ``restarting``, keeps crashing."""
+    """A container that has crashed or, if it is ``restarting``, keeps crashing.
+
+    ``service`` is Compose's PROJECT/SERVICE, or empty.
+    """
 
     name: str
     host: str
     reason: str
     restarting: bool
+    service: str
 
 
 class StatusShape(msgspec.Struct, frozen=True):
@@ -100,8 +111,9 @@ class StatusShape(msgspec.Struct, frozen=True):
 
     Hosts with the same ``digest`` have the same state. ``health`` lists one-line warnings for the operator.
     ``encryption`` is the WireGuard implementation in use, "kernel" or "wireguard-go", and is empty if this
-    host is on no encrypted network. ``unhealthy`` and ``crashed`` cover the whole cluster. ``tracking`` is
-    the value of the setting ``firewall.tracking`` that is in use.
+    host is on no encrypted network. ``unhealthy`` and ``crashed`` cover all hosts that have not failed.
+    ``services_down`` has NETWORK/NAME of each service that ``health`` reports as having no ready backend.
+    ``tracking`` is the value of the setting ``firewall.tracking`` that is in use.
     """
 
     ready: bool
@@ -124,6 +136,7 @@ class StatusShape(msgspec.Struct, frozen=True):
     tracking: str
     unhealthy: list[UnhealthyShape]
     crashed: list[CrashedShape]
+    services_down: list[str]
 
 
 def status(
@@ -131,6 +144,7 @@ def status(
     mtu_watch: MtuWatch,
     offload: ChecksumOffloadTester,
     service_table: ServiceTable,
+    service_monitor: Monitor,
     pod_enforcer: PodEnforcer,
     accelerator: AccelerationSwitch,
 ) -> StatusShape:
@@ -164,16 +178,32 @@ def status(
         tracking=cluster.settings.firewall.tracking,
         unhealthy=unhealthy_containers(cluster),
         crashed=[
-            CrashedShape(each.name, host, each.reason, each.is_loop)
+            CrashedShape(each.name, host, each.reason, each.is_loop, each.service)
             for host, each in crashed_containers(cluster)
         ],
+        services_down=sorted("/".join(name) for name, down in service_monitor.outages().items() if down),
     )
 
 
 def unhealthy_containers(tables: Tables) -> list[UnhealthyShape]:
-    """List each unhealthy container once, although it may have several endpoints."""
-    endpoints = tables.endpoints.unhealthy.values()
-    return sorted({UnhealthyShape(each.name, tables.host_name(each.host)) for each in endpoints})
+    """List each unhealthy container once. A failed host is reported instead of its containers."""
+    states = {
+        (each.name, each.host): each.health if each.health in (Health.PAUSED, Health.UNHEALTHY) else "failing"
+        for each in tables.endpoints.unhealthy.values()
+        if (member := tables.members.get(each.host)) and member.state not in (State.FAILED, State.LEFT)
+    }
+    return sorted(
+        UnhealthyShape(name, tables.host_name(host), state) for (name, host), state in states.items()
+    )
+
+
+def unhealthy_series(tables: Tables) -> dict[tuple[str, str, str], int]:
+    """Return a time series for each unhealthy container of this host, and for a limited number of others."""
+    me = tables.host_name(tables.me)
+    found = unhealthy_containers(tables)
+    own = [each for each in found if each.host == me]
+    remote = [each for each in found if each.host != me]
+    return {(each.host, each.name, each.state): 1 for each in own + remote[:REMOTE_CRASHES_MAX]}
 
 
 def _offload_status(tables: Tables, offload: ChecksumOffloadTester) -> list[OffloadShape]:

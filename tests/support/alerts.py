@@ -16,7 +16,9 @@ def page(host: Host) -> str:
     return host.meshctl("metrics").stdout
 
 
-def firing(metrics: str, folder: Path, *, up: bool = True, growing: str = "") -> set[str]:
+def firing(
+    metrics: str, folder: Path, *, up: bool = True, growing: str = "", minutes: int = MINUTES
+) -> set[str]:
     """Have Prometheus' own rules engine see these metrics for some minutes; return the alerts that fire then. ``growing``: the
     one that counts seconds meanwhile."""
     series = [{"series": 'up{job="meshd",instance="h"}', "values": f"{int(up)}+0x{4 * MINUTES}"}]
@@ -28,7 +30,7 @@ def firing(metrics: str, folder: Path, *, up: bool = True, growing: str = "") ->
     queries = [
         {
             "expr": f'count(ALERTS{{alertname="{alert}",alertstate="firing"}}) or vector(0)',
-            "eval_time": f"{MINUTES}m",
+            "eval_time": f"{minutes}m",
             "exp_samples": [{"labels": "{}", "value": 0}],
         }
         for alert in alerts

@@ -16,6 +16,12 @@ DRIFT = ("missing", "stale")
 LIMITED_TRACKING = "TCP is tracked only for isolated and audited endpoints"
 DRAINING = "accepts no new endpoints until you run meshctl undrain"
 SHOWN = 5  # maximum number of hosts named in one line
+# By a container's state. One that fails only a service's check is reported by that service's alarms.
+CONTAINER_REMEDIES = {
+    "paused": "run: docker unpause {name}",
+    "unhealthy": "see why with `docker inspect --format '{{{{json .State.Health}}}}' {name}`, "
+    "then fix the cause, or run: docker restart {name}",
+}
 
 
 @click.command()
@@ -32,8 +38,8 @@ def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
     Prints one line if all is well. Otherwise, it lists each problem and how to fix it. The exit status is 0
     in both cases.
 
-    A Docker container on any host that has crashed, or keeps crashing, is a problem. Containers that are
-    unhealthy, or were stopped in the last hour, are named too, but do not count as problems.
+    A Docker container on any host that has crashed, keeps crashing, is paused or fails Docker's health check
+    is a problem. Containers that were stopped in the last hour are named too, but do not count as problems.
     """
     if dismiss:
         invocation.client.delete("replaced")
@@ -121,6 +127,10 @@ def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
         if kernel.get("repairable") is False:
             outlook = "meshd cannot repair this with this kernel or nft; for details: meshctl doctor"
         lines.append(f"kernel: {drift}: {outlook}")
+    for state, remedy in CONTAINER_REMEDIES.items():
+        if affected := [each for each in found.get("unhealthy") or [] if each.get("state") == state]:
+            advice = f"on {affected[0]['host']}, {remedy.format(name=shlex.quote(affected[0]['name']))}"
+            lines.append(f"{state}: {abbreviate_names(container_names(affected))}: {format_value(advice)}")
     return lines + [f"health: {format_value(line)}" for line in found.get("health") or []]
 
 

@@ -68,9 +68,11 @@ def test_a_service_without_backends_fires(
     try:
         wait_for("it is counted", SETTLE_S, lambda: 'service="web",state="ready"} 0' in page(first))
         assert "MeshdServiceDown" in firing(page(first), tmp_path)
+        wait_for("it is down", SETTLE_S, lambda: first.status()["services_down"] == [f"{network}/web"])
         attach(first, network, "--name", "web")
         wait_for("it has a backend", SETTLE_S, lambda: 'service="web",state="ready"} 1' in page(first))
         assert "MeshdServiceDown" not in firing(page(first), tmp_path)
+        assert first.status()["services_down"] == []
     finally:
         first.json("service", "rm", "web")
 
@@ -83,6 +85,43 @@ def test_a_crash_fires_only_its_own_alert_but_hides_no_other_problem(findings, o
         "MeshdContainerCrashed",
         *others,
     }
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("crashed", "findings", "others"),
+    [
+        (False, 2, set()),
+        (False, 3, {"MeshdHealth"}),
+        (True, 3, {"MeshdContainerCrashed"}),
+        (True, 4, {"MeshdContainerCrashed", "MeshdHealth"}),
+    ],
+)
+def test_a_host_whose_docker_is_down_counts_as_one_finding(crashed, findings, others, tmp_path) -> None:
+    series = 'meshd_container_crashed{{host="{}",container="{}",state="exited",reason="{}"}} 1'
+    lines = [series.format(host, name, "Docker is not running") for host in "ab" for name in ("db", "web")]
+    if crashed:
+        lines.append(series.format("a", "job", "exit code 1"))
+    metrics = "\n".join([*lines, f"meshd_health_findings {findings}"])
+    assert firing(metrics, tmp_path) == {"MeshdDockerDown", *others}
+    assert "MeshdDockerDown" not in firing(metrics, tmp_path, minutes=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("state", "quiet_minutes", "alert"),
+    [
+        ("unhealthy", 4, "MeshdContainerUnhealthy"),
+        ("failing", 4, "MeshdContainerUnhealthy"),
+        ("paused", 9, "MeshdContainerPaused"),
+    ],
+)
+def test_an_unhealthy_or_paused_container_fires_only_if_it_stays_so(
+    state, quiet_minutes, alert, tmp_path
+) -> None:
+    metrics = f'meshd_container_unhealthy{{host="a",container="db",state="{state}"}} 1'
+    assert firing(metrics, tmp_path, minutes=quiet_minutes) == set()
+    assert firing(metrics, tmp_path) == {alert}
 
 
 @pytest.mark.long

@@ -10,7 +10,6 @@ import trio
 from msgspec.structs import replace
 
 from meshd.alarms import AlarmKind
-from meshd.api import status as api_status
 from meshd.core.plan.host.bridges import Nic
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.wire.keys import derive_digest_key
@@ -29,10 +28,7 @@ from tests.unit.features.diagnose.asking import ranked
 
 
 def status_of(host):
-    api = host.api
-    return api_status.status(
-        host, api.mtu_watch, api.offload, api.service_table, api.pod_enforcer, api.accelerator
-    )
+    return host.api.status()
 
 
 def test_a_host_that_drains_is_shown_as_such_and_one_that_said_nothing_of_itself_is_not():

@@ -4,10 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshd.api.status import UnhealthyShape, unhealthy_containers
+from meshd.api.status import UnhealthyShape, unhealthy_containers, unhealthy_series
 from meshd.features.diagnose import stopped
 from meshd.features.diagnose.stopped import StoppedContainer, StoppedContainers, list_stopped_containers
 from meshd.features.endpoints.detach import release_from_earlier_boots
+from meshd.features.hosts.health import REMOTE_CRASHES_MAX
 from tests.support.stopping import Container, docker_hosts
 
 NOTHING = StoppedContainers([], [])
@@ -95,11 +96,25 @@ async def test_only_a_pause_or_a_failed_health_check_makes_a_container_unhealthy
     await Container(hosts[1], "wiki/new").start(health="starting", failing=("web",))
     await Container(hosts[1], "wiki/old").start(health="unhealthy", draining=True)
     web = await Container(hosts[2], "wiki/web").start(failing=("web",))
-    db = UnhealthyShape("wiki-db-1", "host2")
-    assert unhealthy_containers(hosts[0]) == [db, UnhealthyShape("wiki-web-1", "host3")]
+    db = UnhealthyShape("wiki-db-1", "host2", "unhealthy")
+    assert unhealthy_containers(hosts[0]) == [db, UnhealthyShape("wiki-web-1", "host3", "failing")]
     await web.stop()
     await Container(hosts[2], "wiki/job").start(health="paused")
-    assert unhealthy_containers(hosts[0]) == [db, UnhealthyShape("wiki-job-1", "host3")]
+    assert unhealthy_containers(hosts[0]) == [db, UnhealthyShape("wiki-job-1", "host3", "paused")]
+
+
+async def test_the_unhealthy_containers_of_a_failed_host_are_not_reported(hosts):
+    one, two, _ = hosts
+    await Container(two, "wiki/db").start(health="paused")
+    assert unhealthy_series(one) == {("host2", "wiki-db-1", "paused"): 1}
+    one.world.down.add(two.me)
+    assert (unhealthy_containers(one), unhealthy_series(one)) == ([], {})
+
+
+async def test_only_the_series_of_other_hosts_unhealthy_containers_are_limited(hosts):
+    for number in range(REMOTE_CRASHES_MAX + 1):
+        await Container(hosts[1], f"wiki/web{number}").start(health="unhealthy")
+    assert [len(unhealthy_series(host)) for host in hosts[:2]] == [REMOTE_CRASHES_MAX, REMOTE_CRASHES_MAX + 1]
 
 
 async def recent(host):

@@ -18,7 +18,7 @@ def test_all_is_well_in_one_line(daemon, meshctl):
 
 def test_unhealthy_and_stopped_containers_are_counted_and_named(daemon, meshctl):
     db = {"name": "db", "host": "host2", "finished": False}
-    unhealthy = [{"name": name, "host": "h"} for name in "abcdef"]
+    unhealthy = [{"name": name, "host": "h", "state": "failing"} for name in "abcdef"]
     daemon.answers["GET /v1/status"] = (200, {**STATUS, "unhealthy": unhealthy})
     assert "1 endpoint, 6 unhealthy containers (" in meshctl("status").stdout, "although /v1/stopped fails"
     stopped = [db, db, db | {"name": "migrate", "finished": True}]
@@ -29,6 +29,23 @@ def test_unhealthy_and_stopped_containers_are_counted_and_named(daemon, meshctl)
         "all is well on host1: 2 hosts alive, 4 networks, 1 endpoint, 6 unhealthy containers "
         "(a on h, b on h, c on h, d on h, e on h and 1 more), 1 stopped container (db on host2)\n"
     )
+
+
+def test_paused_containers_and_those_that_fail_dockers_check_are_problems(daemon, meshctl):
+    states = {"db": "unhealthy", "job": "paused", "web": "paused"}
+    unhealthy = [{"name": name, "host": "h", "state": state} for name, state in states.items()]
+    daemon.answers["GET /v1/status"] = (200, {**STATUS, "unhealthy": unhealthy})
+    result = meshctl("status")
+    headline, *problems = result.stdout.splitlines()
+    assert result.exit_code == 0
+    assert headline.startswith("host1 has 2 problems; ")
+    assert problems == [
+        "paused: job on h, web on h: on h, run: docker unpause job",
+        (
+            "unhealthy: db on h: on h, see why with `docker inspect --format '{{json .State.Health}}' db`, "
+            "then fix the cause, or run: docker restart db"
+        ),
+    ]
 
 
 def test_a_host_that_drains_is_well_and_says_how_to_end_it(daemon, meshctl):

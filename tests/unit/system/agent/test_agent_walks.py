@@ -7,7 +7,6 @@ import msgspec
 import pytest
 import trio
 
-from meshd.api import status as api_status
 from meshd.core.state.attachments import AttachmentIndex
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.lookup import NetworkIndex
@@ -29,13 +28,6 @@ from tests.support.world import World, attach
 pytestmark = pytest.mark.slow
 
 AWAY = b"away" * 4
-
-
-def status_of(host):
-    api = host.api
-    return api_status.status(
-        host, api.mtu_watch, api.offload, api.service_table, api.pod_enforcer, api.accelerator
-    )
 
 
 class Counting(dict):
@@ -97,7 +89,7 @@ async def attaching(host, network):
 async def showing(host, network):
     network_views.all_networks(host)
     network_views.network_detail_by_name(host, "blue")
-    status_of(host)
+    host.api.status()
 
 
 async def listing_a_namespace(host, network):
