@@ -15,7 +15,7 @@ function positioned({x, y, width, height}, element) {
 function matchingNodes({words, endpoints}) {
   const {nodes, index} = cluster.graph;
   if (!words) return [...nodes.values()];
-  const texts = node => [fullName(node), ...node.parties, ...node.stopped.keys()];
+  const texts = node => [fullName(node), ...node.parties, ...node.stopped.keys(), ...node.crashes.map(each => each.name)];
   const named = [...nodes.values()].filter(node => texts(node).some(text => text.toLowerCase().includes(words)));
   const matching = unique([...endpoints.map(each => index.get(each.id)), ...named]);
   return unique([...matching, ...matching.flatMap(node => node.edges.flatMap(endsOf))]);
@@ -78,7 +78,7 @@ function drawCard(card) {
 
 function drawNode(node, emphasis) {
   const {id, kind, level, status, where} = node, words = `${fullName(node)}: ${[status, where].filter(Boolean).join(", ")}`;
-  const lines = node.stopped.size && !node.running.size ? where.split(/ (?=until )/) : [where, status];
+  const lines = ["stopped", "finished"].includes(status) ? where.split(/ (?=until )/) : [where, status];
   const mark = MARKS[level] ?? {finished: "✓", stopped: "■"}[status] ?? "";
   const classes = `${kind} ${node.running.size > 1 ? "replicas" : ""} ${emphasis(node)}`;
   return el("button", {...pickable(id), class: classes, "data-level": level, title: words, "aria-label": words},
@@ -129,15 +129,16 @@ function itemDetails(item) {
   return [...lines.map(line => el("div", {}, line)), ...flows.length ? [el("table", {}, head, ...flows.slice(0, ROWS).map(flowRow))] : []];
 }
 
-function nodeDetails({running, stopped, services, group, status}) {
+function nodeDetails({running, stopped, crashes, services, group, status}) {
   const lines = [
+    ...crashes.map(each => `${each.name} on ${each.host}: ${each.reason}`),
     ...[...stopped.values()].map(each => `${each.name} ${lastRan(each)}${each.exit_code == null ? "" : ` (exit code ${each.exit_code})`}`),
     ...[...running.values()].sort((a, b) => !a.problem - !b.problem).map(each => `${each.name} on ${each.host}, ${each.ips.join(", ")}: ${each.problem || "ready"}`),
   ];
   if (lines.length > BACKENDS) lines.splice(BACKENDS, Infinity, `and ${lines.length - BACKENDS} more`);
   lines.push(...services.map(each => `Service ${each.name} on ${each.network}: ${[...each.ips, ...each.ports].join(", ")}`));
   // A stopped container often has no flow to supply the command, so trace from a neighbour.
-  const [target] = stopped.values(), neighbours = status === "stopped" ? group.nodes.flatMap(node => [...node.running.values()]) : [];
+  const [target] = stopped.values(), neighbours = target && !running.size && status !== "finished" ? group.nodes.flatMap(node => [...node.running.values()]) : [];
   const source = neighbours.find(each => each.networks.includes(target.network));
   const safe = source && [source, target].every(each => /^\w[\w.-]*$/.test(each.name));
   return [...lines.map(name), ...safe ? [el("span", {}, `On ${source.host}: `, el("code", {}, `meshctl trace ${source.name} ${target.name}`))] : []];

@@ -1,13 +1,12 @@
 /* --- the graph's nodes and edges, derived from the daemon's responses --- */
-const RECENT_S = 24 * 3600;  // a container that stopped earlier no longer counts as a problem
 const HISTORY_MAX = 10000;  // flows that a live page remembers
-const STOP_CODES = [0, 137, 143];  // the exit codes after `docker stop`
 const LEVELS = ["fail", "warn", "ok", "idle"];  // of nodes, worst first
 const STATES = ["denied", "unresolved", "unanswered", "audit", "ok", "sent", "backend", "past"];  // of edges, worst first
 const FAILURES = {denied: ["✕", "denied"], unresolved: ["?", "unresolved"], unanswered: ["?", "unanswered"], audit: ["!", "audited"]};
 const EXTERNAL = {outside: "outside", unknown: "unused IP", host: "hosts"};  // node titles, by the party's kind
 // A word for each readiness_reason that contains the key. Any other reason means "unhealthy".
-const CONDITIONS = {"is paused": "paused", "is stopping": "stopping", "drained": "drained", " yet": "starting"};
+const CONDITIONS = {"is paused": "paused", "is stopping": "stopping", "drained": "drained", " has not ": "starting"};
+const ROUTINE = ["starting", "stopping", "drained"];  // the conditions that are no problem
 // The suffix that a Deployment, DaemonSet or StatefulSet gives its pods. Kubernetes generates no vowels.
 const POD_SUFFIX = /(-[b-df-hj-np-tv-xz2-9]{6,10})?-[b-df-hj-np-tv-xz2-9]{5}$|-\d+$/;
 
@@ -35,14 +34,14 @@ function clock(seconds) {
   return (today ? "" : `${dayFormat.format(date)} `) + date.toTimeString().slice(0, 5);
 }
 const lastRan = ({host, stopped_at}) => `last ran on ${cluster.short(host)}${stopped_at ? `, until ${clock(stopped_at)}` : ""}`;
-const crashOf = ({name, host}) => said.now.status.crashed?.find(each => each.name === name && each.host === host);
 
 function conditionOf({why, readiness_reason: reason}) {
   if (why) return "stale";
   return reason && (Object.entries(CONDITIONS).find(([words]) => reason.includes(words))?.[1] ?? "unhealthy");
 }
+const isFault = reason => Boolean(reason) && !ROUTINE.includes(conditionOf({readiness_reason: reason}));
 
-/** Groups (projects, namespaces and networks), their nodes (containers with their replicas), and the edges between nodes. */
+/** Groups (projects, namespaces, networks and hosts), their nodes (containers with their replicas), and the edges between nodes. */
 class Graph {
   groups = new Map();
   nodes = new Map();
@@ -52,6 +51,7 @@ class Graph {
   constructor() {
     for (const endpoint of said.records.endpoints) this.addEndpoint(endpoint);
     for (const container of said.stopped?.containers ?? []) this.addStopped(container);
+    for (const crash of said.now.status.crashed ?? []) this.addCrash(crash);
     for (const service of cluster.services.values()) this.addService(service);
     const {flows = [], time} = trouble ? {} : said.traffic ?? {};
     for (const flow of flows) this.addFlow(flow);
@@ -68,7 +68,7 @@ class Graph {
   node(group, name, kind = "container") {
     const id = `${group.id}/${kind} ${name}`;
     if (!this.nodes.has(id)) {
-      this.nodes.set(id, {id, group, name, kind, running: new Map(), stopped: new Map(), services: [], edges: [], parties: new Set()});
+      this.nodes.set(id, {id, group, name, kind, running: new Map(), stopped: new Map(), crashes: [], services: [], edges: [], parties: new Set()});
       group.nodes.push(this.nodes.get(id));
     }
     return this.nodes.get(id);
@@ -92,7 +92,7 @@ class Graph {
     container.networks.push(network);
     container.problem ||= container.hostFailed ? "its host has failed" : endpoint.why || endpoint.readiness_reason;
     container.condition ||= conditionOf(endpoint);
-    node.group.active = true;
+    container.faulty ||= isFault(container.problem);
     this.index.set(endpoint.id, node);
   }
 
@@ -102,12 +102,20 @@ class Graph {
     if (!node.running.has(key)) node.stopped.set(key, container);
   }
 
+  /** A crashed container may be missing from the other lists, for example while its host's Docker is down. */
+  addCrash(crash) {
+    const {name, host} = crash, [project, service] = crash.service?.split("/") ?? [], key = `host ${host} ${name}`;
+    const node = this.index.get(key) ?? (project ? this.node(this.group("project", project), service) : this.node(this.group("host", host), name));
+    node.crashes.push(crash);
+    this.index.set(key, node);
+  }
+
   /** A service shares the node of its backends if they have only one, or else gets its own. */
   addService(service) {
     const backends = unique(service.backends.map(each => this.index.get(each.id)).filter(Boolean));
     const groups = unique(backends.map(node => node.group));
     const group = groups.length === 1 ? groups[0] : this.group(service.project ? "project" : "network", service.project || service.network);
-    const shared = backends.length ? backends : group.nodes.filter(node => node.name === service.name && node.stopped.size);
+    const shared = backends.length ? backends : group.nodes.filter(node => node.name === service.name && (node.stopped.size || node.crashes.length));
     const node = shared.length === 1 ? shared[0] : this.node(group, service.name, "service");
     node.services.push(service);
     this.index.set(`service ${service.network} ${service.name}`, node);
@@ -143,35 +151,31 @@ class Graph {
   }
 }
 
-/** Return a node's level, its `status` in a few words, and `where` it runs. */
+/** Return a node's level, its `status` in a few words, and `where` it runs. The daemon decides which stops are problems. */
 function health(node) {
   const running = [...node.running.values()], parties = [...node.parties], [service] = node.services;
   const stopped = [...node.stopped.values()].sort((a, b) => a.finished - b.finished || b.stopped_at - a.stopped_at);
-  const missing = stopped.filter(each => !each.finished && said.now.time - (each.stopped_at ?? said.now.time) < RECENT_S);
   const list = words => words.length > 3 ? `${words.length} hosts` : words.sort(alphabet.compare).join(", ");
-  const crashes = [...running, ...stopped].map(crashOf).filter(Boolean);
+  const {crashes} = node, down = node.services.some(each => each.down);
   if (crashes.length) {
     const [{restarting, host, reason}] = crashes, what = restarting ? "crashing" : "crashed";
-    const serves = running.some(each => !each.problem && !crashOf(each)), status = serves ? `${crashes.length} ${what}` : what;
+    const serves = running.some(each => !each.problem && !crashes.some(crash => crash.name === each.name && crash.host === each.host));
+    const status = serves ? `${crashes.length} ${what}` : what;
     return {level: serves ? "warn" : "fail", status, where: `${cluster.short(host)}, ${reason}`, since: stopped[0]?.stopped_at};
   }
   if (running.length) {
-    const ready = running.filter(each => !each.problem).length, total = running.length + missing.length;
-    let status = total > 1 ? `${ready} of ${total} ready` : running[0].condition || "ready";
+    const ready = running.filter(each => !each.problem).length, total = running.length;
+    let status = total > 1 ? `${ready} of ${total} ready` : running[0].condition || "ready", level = ready ? "ok" : "idle";
+    if (running.some(each => each.faulty)) level = ready ? "warn" : "fail";
+    if (down && ready === total) status = "no ready backend";
     const failed = running.filter(each => each.hostFailed);
     if (failed.length === total) status = "state unknown";  // containers outlive their host's daemon
     const hosts = list(unique((failed.length ? failed : running).map(each => cluster.short(each.host))));
-    return {level: ready === total ? "ok" : ready ? "warn" : "fail", status, where: failed.length ? `${hosts} failed` : hosts};
+    return {level: down ? "fail" : level, status, where: failed.length ? `${hosts} failed` : hosts};
   }
-  if (stopped.length) {
-    const [last] = stopped, {active, kind} = node.group;
-    let level = "idle";
-    if (missing.length && (active || !STOP_CODES.includes(last.exit_code ?? 0))) level = "warn";
-    if (missing.length && active && kind === "project" && last.stopped_at) level = "fail";
-    return {level, status: last.finished ? "finished" : "stopped", where: lastRan(last), since: last.stopped_at};
-  }
+  if (stopped.length && !down) return {level: "idle", status: stopped[0].finished ? "finished" : "stopped", where: lastRan(stopped[0])};
   if (service?.backends.length) return {level: service.level, status: `${service.ready} of ${service.backends.length} ready`, where: "service"};
-  if (service) return {level: "warn", status: "no backends", where: "service"};
+  if (service) return {level: down ? "fail" : "idle", status: "no backends", where: "service"};
   const several = parties.length > 10 ? "10+ addresses" : `${parties.length} addresses`;  // the daemon names only ten per port
   const where = parties.length > 1 ? several : parties.join();
   if (node.unresolved) return {level: "idle", status: "not found", where: "DNS name"};

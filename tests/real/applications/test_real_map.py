@@ -182,7 +182,7 @@ def test_services_show_their_backends_and_those_that_are_out_come_first(
     def service(name: str, **states: str) -> dict[str, Any]:
         backends = [
             {"id": f"{int(web[3:]):032x}", "endpoint": web, "host": f"h{int(web[3:]) % 3 + 1}", "state": state,
-             "reason": "" if state == "ready" else "it was drained"}
+             "reason": {"ready": "", "draining": "it was drained", "unhealthy": "its container is paused"}[state]}
             for web, state in states.items()
         ]  # fmt: skip
         return {
@@ -191,7 +191,7 @@ def test_services_show_their_backends_and_those_that_are_out_come_first(
         }  # fmt: skip
 
     told["records"]["services"] = [
-        service("api", web2="ready"), service("shop", web0="ready", web1="draining"), service("zoo")
+        service("api", web2="ready", web3="draining"), service("shop", web0="ready", web1="unhealthy"), service("zoo")
     ]  # fmt: skip
     show(window, tmp_path, told)
     tiles = window.ask("[...byId('service-tiles').children].map(each => [each.className, each.innerText])")
@@ -201,10 +201,10 @@ def test_services_show_their_backends_and_those_that_are_out_come_first(
         ("ok", "api"),
     ]
     assert "1 of 2 backends ready" in tiles[1][1]
-    assert "web1 on h2: draining" in tiles[1][1]
+    assert "web1 on h2: unhealthy" in tiles[1][1]
     window.ask("document.querySelector('[data-service=shop]').click()")
     assert lit(window) == ["h1", "h2"]
-    assert "web1 on h2: it was drained" in window.ask("byId('found').innerText")
+    assert "web1 on h2: its container is paused" in window.ask("byId('found').innerText")
 
 
 def test_containers_are_grouped_by_compose_project_and_service(window: Browser, tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def start_applications(lab, file):
     for full_name, (replicas, port, callees) in SERVICES.items():
         project, service = full_name.split("/")
         calls = "".join(f"wget -qO- {urls[callee]} & " for callee in callees)
-        script = f"echo >/tmp/index.html; httpd -p {port} -h /tmp; while [ $$((i += 1)) -lt 150 ]; do {calls} sleep 4; [ ! -e /crash ] || exit 3; done"
+        script = f"echo >/tmp/index.html; httpd -p {port} -h /tmp; while [ $$((i += 1)) -lt 150 ]; do {calls} sleep 4; ! rm /crash 2>/dev/null || exit 3; done"
         for number in range(1, replicas + 1):
             host, name = next(hosts), f"{project}-{service}-{number}"
             container = {"image": "busybox", "container_name": name, "command": ["sh", "-c", script]}
@@ -89,7 +89,7 @@ def window(host, tmp_path):
             serving.send_signal(signal.SIGINT)
 
 
-def test_the_live_map_shows_calls_then_a_denial_and_a_crash(host, window):
+def test_the_live_map_shows_calls_a_denial_and_a_crash_but_no_stop_as_a_problem(host, window):
     calls = sum(len(callees) for _, _, callees in SERVICES.values())
     window.wait(f"document.querySelectorAll('#edges [data-state=ok]').length === {calls}")
     places = "Object.fromEntries([...byId('nodes').children].map(e => [e.dataset.key, e.style.cssText]))"
@@ -99,10 +99,10 @@ def test_the_live_map_shows_calls_then_a_denial_and_a_crash(host, window):
     api, database = (f"{PROJECT}=shop,{SERVICE}={service}" for service in ("api", "orders"))
     host.json("policy", "allow", "apps", "--from", api, "--to", database)
     host.json("policy", "isolate", "apps", "--select", database)
-    docker(host, "kill", "wiki-db-1")
+    docker(host, "exec", "-d", "wiki-db-1", "touch", "/crash")
     for alert in (
         "shop/web → shop/orders: denied",
-        "wiki/db: stopped · last ran on host1, until",
+        "wiki/db: crashed · host1, exit code 3",
         "wiki/app → wiki/db: unanswered",
     ):
         window.wait(f"byId('alerts').innerText.includes('{alert}')")
@@ -119,8 +119,9 @@ def test_the_live_map_shows_calls_then_a_denial_and_a_crash(host, window):
     assert "last ran on host1" in traced.stdout, command
 
     docker(host, "start", "wiki-db-1")
-    window.wait("!byId('alerts').innerText.includes('stopped')")
+    window.wait("!byId('alerts').innerText.includes('crashed')")
 
-    docker(host, "exec", "-d", "wiki-db-1", "touch", "/crash")
-    window.wait("byId('alerts').innerText.includes('wiki/db: crashed · host1, exit code 3')")
+    docker(host, "stop", "-t", "1", "wiki-db-1")
+    window.wait("document.querySelector('#nodes [title^=\"wiki/db: stopped\"]')?.dataset.level === 'idle'")
+    assert window.ask("document.querySelectorAll('#alerts .fail').length") == 0
     assert window.said == []

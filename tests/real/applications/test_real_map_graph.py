@@ -83,13 +83,86 @@ def test_replicas_and_interfaces_are_folded_into_nodes_with_hosts_and_health(sho
     assert shown.nodes()["blue/dns"] == "1 of 2 ready, h2 failed"
 
 
-def test_a_stopped_replica_counts_although_its_namesake_runs_on_another_host(shown):
+def test_a_crashed_replica_counts_although_its_namesake_runs_on_another_host(shown):
     scene = Scene()
     scene.run("shop", api=2)
-    scene.stop("shop", "api")
+    scene.crash("shop", "api")
     scene.endpoints[0]["name"] = "shop-api-1"
     shown.open(scene)
-    assert shown.nodes() == {"shop/api": "1 of 2 ready, h3"}
+    assert shown.nodes() == {"shop/api": "1 crashed, h2, exit code 137"}
+    assert shown.nodes("e.dataset.level") == {"shop/api": "warn"}
+
+
+def service(name, *backends):
+    return {
+        "id": name, "name": name, "network": "blue", "project": "shop", "ips": [], "ports": [], "published": [],
+        "backends": [*backends],
+    }  # fmt: skip
+
+
+def test_deliberate_stops_and_removals_are_no_problem(shown):
+    scene = Scene()
+    scene.run("shop", web=2, db=1, api=1)
+    scene.stop("shop", "web")
+    scene.stop("shop", "db")
+    scene.stop("archive", "db")
+    scene.stopped[-1]["exit_code"] = 1  # a dismissed crash
+    scene.parts["records"]["services"] = [service("db"), service("removed")]
+    shown.open(scene)
+    assert shown.text("title") == "✓ All is well"
+    assert shown.nodes("e.dataset.level") == {
+        **dict.fromkeys(("shop/web", "shop/api"), "ok"),
+        **dict.fromkeys(("shop/db", "shop/removed", "archive/db"), "idle"),
+    }
+    shown.window.click("[data-tab=hosts]")
+    assert shown.each("#service-tiles > *", "e.className") == ["idle", "idle"]
+
+    scene.status["services_down"] = ["blue/db", "blue/removed"]
+    shown.refresh(scene)
+    assert shown.each("#service-tiles > *", "e.className") == ["fail", "fail"]
+    assert shown.text("alerts").splitlines() == [
+        "✕ shop/db: no backends · service",
+        "✕ shop/removed: no backends · service",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("reason", "alone", "beside_a_replica"),
+    [
+        ("its container is stopping", "idle", "ok"),
+        ("it was drained", "idle", "ok"),
+        ("its container has not passed Docker's health check yet", "idle", "ok"),
+        ("its container fails Docker's health check", "fail", "warn"),
+        ("its container is paused", "fail", "warn"),
+    ],
+)
+def test_a_container_that_is_not_ready_is_a_problem_only_if_it_has_a_fault(
+    shown, reason, alone, beside_a_replica
+):
+    scene = Scene()
+    scene.run("shop", db=1, web=2)
+    for endpoint in scene.endpoints[:2]:
+        endpoint["readiness_reason"] = reason
+    shown.open(scene)
+    assert shown.nodes("e.dataset.level") == {"shop/db": alone, "shop/web": beside_a_replica}
+
+
+def test_a_crash_is_shown_although_its_container_is_not_listed(shown):
+    scene = Scene()
+    scene.crash("shop", "db")
+    scene.stopped.clear()
+    scene.status["crashed"].append(
+        {"name": "dns", "host": "h3", "reason": "Docker is not running", "restarting": False, "service": ""}
+    )
+    scene.parts["records"]["services"] = [service("db")]
+    scene.status["services_down"] = ["blue/db"]
+    shown.open(scene)
+    assert shown.nodes() == {
+        "shop/db": "crashed, h2, exit code 137",
+        "h3/dns": "crashed, h3, Docker is not running",
+    }
+    shown.window.click("#nodes [title^='h3/dns']")
+    assert "dns on h3: Docker is not running" in shown.text("picked")
 
 
 def test_a_service_has_its_own_node_only_if_its_backends_have_several(shown):
@@ -113,12 +186,12 @@ def test_a_service_has_its_own_node_only_if_its_backends_have_several(shown):
 
 def test_todays_crash_is_the_only_problem_and_is_on_the_first_screen(shown):
     scene = applications(9)
-    scene.stop("wiki", "db")
+    scene.crash("wiki", "db")
     scene.stop("blog", "cache", 3 * DAY_S)
     scene.stop("blog", "migrate", finished=True)
     scene.stop("archive", "db")
     shown.open(scene)
-    assert shown.text("title") == "✕ wiki/db: stopped"
+    assert shown.text("title") == "✕ wiki/db: crashed"
     assert shown.boxes()["wiki/db"]["bottom"] < 700
     assert re.fullmatch(r"stopped, last ran on h2, until \d+ \w+ .*\d\d:\d\d", shown.nodes()["blog/cache"])
     shown.window.click("#nodes [data-level=fail]")
@@ -131,7 +204,7 @@ def test_a_crash_on_an_open_page_is_announced_and_moves_nothing(shown):
     shown.window.click("#nodes [title^='blog/app']")
     shown.window.ask("scrollTo(0, 120)")
     before = shown.boxes()
-    scene.stop("wiki", "db")
+    scene.crash("wiki", "db")
     scene.run("added", web=1)
     scene.run("blog", cron=1)
     shown.refresh(scene)
@@ -140,7 +213,7 @@ def test_a_crash_on_an_open_page_is_announced_and_moves_nothing(shown):
     assert len({(box["x"], box["y"]) for box in after.values()}) == len(before) + 2
     assert shown.text("found").startswith("blog/app")
     assert shown.window.ask("document.activeElement.title").startswith("blog/app")
-    assert "wiki/db: stopped · last ran on h2, until" in shown.text("alerts")
+    assert "wiki/db: crashed · h2, exit code 137" in shown.text("alerts")
     shown.window.click("#alerts button")
     assert 0 < shown.boxes()["wiki/db"]["bottom"] < shown.window.ask("byId('picked').offsetTop")
 
@@ -160,11 +233,11 @@ def test_a_full_card_grows_downwards(shown):
 def test_problems_that_do_not_fit_the_header_are_a_click_away(shown):
     scene = applications(9)
     for project in ("blog", "chat", "git", "mail", "wiki"):
-        scene.stop(project, "db")
+        scene.crash(project, "db")
     shown.open(scene)
     shown.window.click("#all-alerts")
     shown.window.click("#alerts > :last-child")
-    assert shown.text("found").startswith("wiki/db: stopped")
+    assert shown.text("found").startswith("wiki/db: crashed")
 
 
 def test_a_paused_container_a_ping_and_an_unused_address_do_not_look_healthy(shown):
@@ -260,7 +333,7 @@ def test_hostile_names_and_circular_calls_are_drawn_on_a_phone(shown):
     scene = Scene()
     services = (MARKUP, "__proto__", "x" * 200)
     scene.run(MARKUP, **dict.fromkeys(services, 1))
-    scene.stop(MARKUP, "$(reboot)")
+    scene.crash(MARKUP, "$(reboot)")
     for caller in services:
         for callee in services:
             scene.call(f"{MARKUP}/{caller}", f"{MARKUP}/{callee}", "denied")
@@ -276,7 +349,7 @@ def test_hostile_names_and_circular_calls_are_drawn_on_a_phone(shown):
 
 def test_all_of_1000_containers_are_drawn(shown):
     scene = applications(130)
-    scene.stop("wiki9", "db")
+    scene.crash("wiki9", "db")
     shown.open(scene)
     assert shown.text("graph-notes") == ""
     assert shown.boxes()["wiki9/db"]["bottom"] < 700

@@ -60,6 +60,8 @@ class Scene:
         self.endpoints = self.parts["records"]["endpoints"]
         self.flows: list[dict[str, Any]] = []
         self.stopped: list[dict[str, Any]] = []
+        self.status = self.parts["now"]["status"]
+        self.status |= {"crashed": [], "services_down": []}
         self._attached = 0
         self.parts["stopped"] = {"containers": self.stopped, "warnings": []}
         self.parts["traffic"] = {
@@ -99,6 +101,14 @@ class Scene:
         self.stopped.append(
             {"name": name, "aliases": [service], "project": project, "service": service, "host": "h2", "ips": [],
              "network": "blue", "stopped_at": self.now - ago_s, "exit_code": 0 if finished else 137, "finished": finished}
+        )  # fmt: skip
+
+    def crash(self, project: str, service: str) -> None:
+        """Stop a service's first container, and have `status` report it."""
+        self.stop(project, service)
+        self.status["crashed"].append(
+            {"name": f"{project}-{service}-1", "host": "h2", "reason": "exit code 137", "restarting": False,
+             "service": f"{project}/{service}"}
         )  # fmt: skip
 
 
