@@ -275,12 +275,16 @@ services:
         )
         assert done.returncode == 0, done.stderr
 
+    def metrics():
+        found = (each for each in here.json("metrics") if each["labels"].get("state", "ready") == "ready")
+        return {each["name"]: each["value"] for each in found if each["labels"].get("service") == "web"}
+
     def expect_service(ready, is_down):
-        wanted = {
-            f'meshd_service_backends{{network="wiki",service="web",state="ready"}} {ready}',
-            f'meshd_service_down{{network="wiki",service="web"}} {int(is_down)}',
-        }
-        wait_for(f"{wanted}", SOON_S, lambda: wanted <= {*here.meshctl("metrics").stdout.splitlines()})
+        wanted = {"meshd_service_backends": ready, "meshd_service_down": is_down}
+        try:
+            wait_for("the metrics", SOON_S, lambda: wanted.items() <= metrics().items())
+        finally:
+            assert wanted.items() <= metrics().items()
         wait_for("status agrees", SOON_S, lambda: bool(here.status()["health"]) == is_down)
 
     def start_plain(*options):
@@ -312,5 +316,6 @@ services:
     kill(docker, "plain")
     time.sleep(SETTLE_S + POLL_S)
     expect_service(0, True)
+    wait_for("the service to settle", SOON_S, lambda: "service rm" in here.status()["health"][0])
     here.json(*here.status()["health"][0].split("`")[1].split()[1:])
     wait_for("all is well", SOON_S, lambda: not here.status()["health"])
