@@ -26,7 +26,7 @@ ALARM = AlarmKind("seeds", check="peers")
 UNANSWERED = AlarmKind("unanswered-seeds", check="peers")
 FIRST_S = 3.0  # how long start-up waits for seed names to resolve; a LAN resolver takes milliseconds
 LOOKUP_S = 20.0  # timeout for resolving the names; glibc tries two name servers twice, 5 s each
-AGAIN_S = 10.0  # interval for resolving the names again while a host is missing
+AGAIN_S = 10.0  # interval for resolving the names again while a host is missing or an alarm is active
 REFRESH_S = 600.0
 THREADS = 8  # the limit on concurrent DNS lookups, including those that hang
 # The limit on tasks that run or wait for a DNS lookup. If thousands timed out together, they would block the
@@ -203,7 +203,7 @@ class Seeds:
             while not self._wake.is_set() and trio.current_time() - looked < REFRESH_S:
                 with trio.move_on_at(wakeups.aligned_deadline_after(AGAIN_S)):
                     await self._wake.wait()
-                if self._may_be_outdated(cluster) or cluster.alarms.is_active(UNANSWERED):
+                if self._may_be_outdated(cluster) or any(map(cluster.alarms.is_active, (ALARM, UNANSWERED))):
                     break
 
     def _may_be_outdated(self, cluster: Cluster) -> bool:

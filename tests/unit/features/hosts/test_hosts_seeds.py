@@ -248,6 +248,19 @@ async def test_the_alarm_about_silent_seeds_ends_soon_after_a_peer_answers(autoj
         nursery.cancel_scope.cancel()
 
 
+async def test_the_alarm_about_a_name_ends_soon_after_it_resolves_although_all_peers_answer(autojump_clock):
+    host, other = World(2).hosts
+    resolver = Resolver()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Seeds(["host2"], resolver).run, host, lambda _: None)
+        await trio.sleep(1)
+        assert ALARM.code in host.alarms
+        resolver.names["host2"] = [host.members[other.me].address.host]
+        await trio.sleep(AGAIN_S)
+        assert ALARM.code not in host.alarms
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_later_tokens_addresses_are_contacted_after_a_restart(tmp_path, autojump_clock):
     host, _ = World(2).hosts
     host.settings = config.parse(f'[gossip]\nkeyring = "{tmp_path}/keyring"', "meshd.toml")
