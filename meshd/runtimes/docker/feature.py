@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from meshd.core.state.compose import ComposeIdentity
 from meshd.core.state.store import Change
 from meshd.features.base import Feature, LazyPart, Metric
 from meshd.features.diagnose import dockeradvice
@@ -89,7 +90,7 @@ class DockerFeature(Feature):
     ) -> None:
         self.cluster = cluster
         self.resolver = resolver
-        self.network_sync = NetworkSync(cluster)
+        self.network_sync = NetworkSync(cluster, self._is_docker_down)
         self.ctx: DockerContext | None = None  # None until Docker uses meshd on this host
         self._endpoint_ctx = endpoint_ctx
         self._cluster_lock = cluster_lock
@@ -110,12 +111,15 @@ class DockerFeature(Feature):
     def _build_second_copy_guard(self) -> "SecondCopyGuard":
         from meshd.runtimes.docker.compose.secondcopies import SecondCopyGuard
 
-        return SecondCopyGuard(
-            self.cluster,
-            self.resolver,
-            self._service_table,
-            lambda: dict(self.ctx.container_names.running.values()) if self.ctx else {},
-        )
+        def running() -> dict[str, ComposeIdentity]:
+            if self.ctx is None or self._is_docker_down():  # the containers may have ended unnoticed
+                return {}
+            return dict(self.ctx.container_names.running.values())
+
+        return SecondCopyGuard(self.cluster, self.resolver, self._service_table, running)
+
+    def _is_docker_down(self) -> bool:
+        return self.ctx is not None and self.ctx.container_names.is_docker_down()
 
     @on_demand
     async def load(self) -> "DockerContext":
@@ -222,7 +226,7 @@ class DockerFeature(Feature):
     async def _review_names_and_alarms(self) -> None:
         if self.ctx is not None:
             names = self.ctx.container_names
-            names.describer.review()
+            names.describer.review(is_docker_down=names.is_docker_down())
             names.review()
             await names.crashes.review_outage(is_docker_down=names.is_docker_down())
             await self._update_split_projects_alarm()

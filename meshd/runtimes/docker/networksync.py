@@ -6,6 +6,7 @@ output back. Without that socket, the daemon runs the command itself.
 """
 
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 import trio
@@ -33,8 +34,9 @@ OUT_OF_STEP = AlarmKind("docker-sync", check="Docker")
 class NetworkSync:
     """Runs `meshctl docker sync` after each change to a network, after a failure, and every RECHECK_S."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, is_docker_down: Callable[[], bool]) -> None:
         self._cluster = cluster
+        self._is_docker_down = is_docker_down
         self._running = False
         self._due = 0.0
         self._retry_s = RETRY_S[0]
@@ -50,10 +52,10 @@ class NetworkSync:
             self._due = 0.0
 
     def start_if_due(self) -> None:
-        """Start `meshctl docker sync` if it is due."""
+        """Start `meshctl docker sync` if it is due, as it is once Docker is back after an outage."""
         cluster = self._cluster
         now = self._cluster.clock.now()
-        if not cluster.settings.docker.sync_networks:
+        if not cluster.settings.docker.sync_networks or self._is_docker_down():
             cluster.alarms.clear(OUT_OF_STEP)
             self._due = 0.0
         elif now >= self._due and not self._running and cluster.ready and self._knows_all_networks(now):
@@ -76,7 +78,7 @@ class NetworkSync:
             reason = str(error)
         finally:
             self._running = False
-        if reason is None:
+        if reason is None or self._is_docker_down():
             self._cluster.alarms.clear(OUT_OF_STEP)
             self._retry_s = RETRY_S[0]
         else:

@@ -96,7 +96,7 @@ class EndpointMetadataWriter:
             self.review()
         return [*found]
 
-    def review(self) -> None:
+    def review(self, *, is_docker_down: bool = False) -> None:
         """Raise the docker-labels alarm if running containers have unusable labels, or else clear it."""
         names: dict[LabelProblem, list[str]] = {}
         for name, endpoints, problems in sorted(self._reports.values()):
@@ -109,7 +109,7 @@ class EndpointMetadataWriter:
         total = f"{count} labels have no effect{', among them' * (len(names) > SHOWN_MAX)}: " * (count > 1)
         hints = dict.fromkeys(hint for each in shown for hint in each.hints if hint)
         alarm = BAD_LABEL(total + "; ".join(parts), "; ".join(hints))
-        self._cluster.alarms.update(BAD_LABEL, alarm if names else None)
+        self._cluster.alarms.update(BAD_LABEL, alarm if names and not is_docker_down else None)
 
     def _find_endpoint_id(self, called: ContainerFacts) -> EndpointId | None:
         """Find an endpoint by Docker's id. If meshd has lost that id with its state, find it by its MAC."""

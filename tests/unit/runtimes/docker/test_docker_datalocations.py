@@ -10,6 +10,7 @@ from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.model import RecordedMount
 from meshd.runtimes.docker.compose import datalocations
+from meshd.runtimes.docker.helper.engine import ContainerFacts
 from meshd.system.http.route import RequestContext
 from tests.support.api_site import Site
 from tests.support.cluster import BOOT
@@ -84,3 +85,19 @@ async def test_a_second_copy_is_disconnected_and_reported_until_the_data_moves_t
         guard.review()
         assert bool(guard.ruleset.wanted()) is expected
         assert ("compose-second-copy" in two.alarms) is expected
+
+
+async def test_what_docker_last_said_of_a_container_raises_no_alarm_while_docker_is_down():
+    one, two = World(2).hosts
+    await record(one)
+    docker = two.features.docker
+    names = (await docker.load()).container_names
+    labels = {compose.PROJECT: "shop", compose.SERVICE: "db", "meshd.service": "5432"}
+    await names._describe([ContainerFacts("", labels=labels, container="id", running="shop-db-1")])
+    guard = await docker.second_copies.get()
+    both = {"compose-second-copy", "docker-labels"}
+    for trouble, expected in (("", both), ("Connection refused", set()), ("", both)):
+        names.proxies.trouble = trouble
+        guard.review()
+        await docker._review_names_and_alarms()
+        assert {*two.alarms} == expected

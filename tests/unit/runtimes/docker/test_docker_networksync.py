@@ -85,6 +85,19 @@ async def test_a_failure_is_an_alarm_and_is_retried_ever_later(site, output, rea
     assert "docker-sync" not in site.host.alarms
 
 
+async def test_it_is_silent_while_docker_is_down_and_runs_as_soon_as_docker_is_back(site):
+    proxies = (await site.host.features.docker.load()).dns_proxies
+    site.output = b"error: cannot connect to the Docker daemon\n"
+    assert await site.after(0) == 1
+    proxies.trouble = "Connection refused"
+    assert await site.after(600) == 1
+    assert not site.host.alarms
+    proxies.trouble = ""
+    site.output = DONE
+    assert await site.after(0) == 2
+    assert not site.host.alarms
+
+
 def test_the_root_unit_does_nothing_unless_the_file_allows_it():
     with pytest.raises(ConfigError, match="sync_networks is off"):
         synccommand.main(Settings())
