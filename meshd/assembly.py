@@ -133,7 +133,7 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
             watched=[],
         ),
     )
-    conflicts = ConflictsFeature(cluster, FEATURES)
+    conflicts = ConflictsFeature(cluster, FEATURES, addresses.changed_addresses)
     docker = DockerFeature(
         cluster,
         endpoints.ctx,

@@ -24,8 +24,8 @@ class Log:
 
 
 class Site:
-    def __init__(self, hosts=2):
-        self.world = World(hosts)
+    def __init__(self, hosts=2, world=None):
+        self.world = world or World(hosts)
         self.cluster = self.world.hosts[0]
         self.log = Log()
         self.api = ApiDispatcher(

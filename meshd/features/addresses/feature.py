@@ -23,6 +23,7 @@ class AddressesFeature(Feature):
         self.cluster = cluster
         self.grant_requests = grant_requests
         self.former_addresses = FormerAddresses(cluster)
+        self.changed_addresses = changed.ChangedAddressWatch(cluster, self.former_addresses)
         self.ctx = AddressContext(cluster, grant_requests, served)
 
     def hooks(self) -> Iterator[Hooks]:
@@ -34,10 +35,6 @@ class AddressesFeature(Feature):
                 cluster.grants.provisional.discard(change.key.id)
             else:
                 cluster.grants.provisional.add(change.key.id)
-
-        def report_changes() -> None:
-            alarm = changed.changed_address_alarm(cluster, self.former_addresses, cluster.clock.wall_ms())
-            cluster.alarms.update(changed.CHANGED, alarm)
 
         yield Hooks(
             index={
@@ -51,6 +48,6 @@ class AddressesFeature(Feature):
             },
             jobs=[
                 PeriodicJob(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True),
-                PeriodicJob(report_changes),
+                PeriodicJob(self.changed_addresses.review),
             ],
         )

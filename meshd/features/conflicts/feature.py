@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
+from meshd.features.addresses.changed import ChangedAddressWatch
 from meshd.features.base import Feature
 from meshd.features.conflicts import replaced
 from meshd.features.conflicts.lostaddresses import LostServiceAddresses
@@ -16,10 +17,13 @@ class ConflictsFeature(Feature):
 
     routes = (replaced.ROUTE,)
 
-    def __init__(self, cluster: Cluster, features: Iterable[type[Feature]]) -> None:
+    def __init__(
+        self, cluster: Cluster, features: Iterable[type[Feature]], changed_addresses: ChangedAddressWatch
+    ) -> None:
         kinds = {kind: each for feature in features for kind, each in feature.editable.items()}
         self.notices = replaced.LostEditReporter(cluster, kinds)
         self.lost_addresses = LostServiceAddresses(cluster)
+        self.changed_addresses = changed_addresses
 
     def hooks(self) -> Iterator[Hooks]:
         """Check each new version of an edited record."""

@@ -16,6 +16,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state import edits
 from meshd.core.state.store import Change
 from meshd.core.wire.codec import decode_item, encode_item
+from meshd.features.addresses.changed import ChangedAddressWatch
 from meshd.features.base import EditableRecordKind
 from meshd.features.conflicts import describe
 from meshd.features.conflicts.lostaddresses import LostServiceAddresses
@@ -225,9 +226,13 @@ class DismissedShape(msgspec.Struct, frozen=True):
 
 
 async def _dismiss_replaced_changes(
-    notices: LostEditReporter, lost_addresses: LostServiceAddresses, call: RequestContext
+    notices: LostEditReporter,
+    lost_addresses: LostServiceAddresses,
+    changed_addresses: ChangedAddressWatch,
+    call: RequestContext,
 ) -> DismissedShape:
-    """Stop reporting the changes that concurrent changes on other hosts have replaced."""
+    """Stop reporting changed addresses, and the changes that concurrent ones on other hosts replaced."""
+    changed_addresses.dismiss()
     return DismissedShape(await notices.dismiss() + await lost_addresses.dismiss())
 
 

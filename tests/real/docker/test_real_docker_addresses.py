@@ -185,6 +185,7 @@ def test_containers_that_cannot_be_identified_get_fresh_addresses_and_status_say
         assert not is_served()
         engine.well("restart", "client")
         wait_for("the client reaches s0 again", 30, is_served)
+        assert "could not keep their addresses" not in engine.host.meshctl("status", "--dismiss").stdout
 
 
 @pytest.mark.parametrize("engine", ["default"], indirect=True)

@@ -15,6 +15,7 @@ from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
 from meshd.runtimes.docker.helper.engine import ContainerFacts
 from meshd.runtimes.docker.helper.helperlink import HelperError
 from meshd.runtimes.docker.helper.starts import StartingContainerFinder
+from tests.support.api_site import Site
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET, NET2, blue, site
 
@@ -115,11 +116,8 @@ async def test_a_container_keeps_its_address_on_each_network(tmp_path):
 
 
 def warning(one):
-    host = one.host
-    found = changed.changed_address_alarm(
-        host, host.features.endpoints.ctx.former_addresses, host.clock.wall_ms()
-    )
-    return found.summary if found else ""
+    one.host.features.addresses.changed_addresses.review()
+    return one.host.alarms.get(changed.CHANGED.code, "")
 
 
 @pytest.mark.parametrize("driver", ["overlay2", "vfs"])
@@ -140,6 +138,28 @@ async def test_containers_that_ask_together_get_fresh_addresses_and_are_reported
     await one.stop(*"abc")
     assert {name: await one.start(name) for name in "abc"} == after
     assert not warning(one)
+
+
+@pytest.mark.remedy("address-changed")
+async def test_a_dismissal_ends_the_report_of_changed_addresses_until_the_next_change(tmp_path):
+    one = await docker(tmp_path, "26.1.5")
+    api = Site(world=one.host.world)
+    for name in "ab":
+        await one.start(name)
+    for _ in range(2):
+        await one.stop(*"ab")
+        one.host.world.time += 1
+        one.locked = [*"ab"]
+        for name in "ab":
+            one.data.begin(name)
+        for name in "ba":
+            await one.connect(name)
+        for name in "ab":
+            await one.describe(name)
+        assert warning(one).endswith("run: meshctl status --dismiss")
+        await api.ask("DELETE", "/v1/replaced")
+        assert not one.host.alarms
+        assert not warning(one)
 
 
 async def test_a_container_that_was_mistaken_for_another_does_not_join(tmp_path):
