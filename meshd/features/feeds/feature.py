@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 
+from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.features.base import Feature
 from meshd.features.dns.server import Resolver
@@ -40,8 +41,14 @@ class FeedsFeature(Feature):
                 owner, other = (
                     f"{cluster.networks.display_name(table[i].network)}/{table[i].name}" for i in ids
                 )
+                summary = (
+                    f"services {owner} and {other} both claim the host name {name}; Traefik prefers {owner}"
+                )
+                if not table.backends(ids[0]):  # its containers, and so its label, may be gone for good
+                    remedy = shell.meshctl("service", "update", owner, "--no-https")
+                    return CONTESTED(f"{summary}, which has no backends", "if that is meant", remedy=remedy)
                 return CONTESTED(
-                    f"services {owner} and {other} both claim the host name {name}; Traefik prefers {owner}",
+                    summary,
                     "remove the name from one service's label, or run: "
                     "meshctl service update SERVICE --no-https",
                 )

@@ -177,7 +177,7 @@ class DeclaredServices:
         source = SettingsSource(labelspec.format_label(name, settings), owner)
         service = self._table.get(id_)
         if service is None:
-            await self._reclaim_project_ports(settings, owner)
+            await self._reclaim_ports_and_names(settings, owner)
             request = ServiceRequest(text_id(newest.network), name, **settings._asdict())
             await manage.create(self._ctx, request, source)
         elif (current := labelspec.label_for_service(service)) in wanted:
@@ -187,7 +187,7 @@ class DeclaredServices:
                     self._ctx, service, spec.settings_of(service), SettingsSource(current, owner)
                 )
         elif agreed and not self._why_labels_cannot_update(id_):
-            await self._reclaim_project_ports(settings, owner)
+            await self._reclaim_ports_and_names(settings, owner)
             try:
                 await manage.update_from_label(self._ctx, service, settings, source)
             except lanspec.AddressConflict:
@@ -221,22 +221,24 @@ class DeclaredServices:
                 return False
         return True
 
-    async def _reclaim_project_ports(self, settings: Settings, owner: str) -> None:
-        """Take the host ports in ``settings`` from services that the same Compose project no longer declares.
+    async def _reclaim_ports_and_names(self, settings: Settings, owner: str) -> None:
+        """Take the host ports and names in ``settings`` from services that their project no longer declares.
 
         Renaming a service, or moving it to another network, leaves such a service behind.
         """
         project = owner.partition("/")[0]
         ports = portranges.parse_skipping_unknown(settings.published)
-        for id_, other in [*self._table.items()] if project and ports else ():
+        for id_, other in [*self._table.items()] if project and (ports or settings.https) else ():
             if other.owner.partition("/")[0] != project or id_ not in self._table:
                 continue
             theirs = portranges.parse_skipping_unknown(other.published)
             kept = tuple(str(each) for each in theirs if not any(map(each.shared, ports)))
-            if len(kept) < len(theirs) and not (
+            names = tuple(each for each in other.https if each not in settings.https)
+            if (len(kept) < len(theirs) or names != other.https) and not (
                 self._declarations.declaring_endpoints(id_) or self._why_labels_cannot_update(id_)
             ):
-                await self._close_undeclared_ports(other, spec.settings_of(other)._replace(published=kept))
+                allowed = spec.settings_of(other)._replace(published=kept, https=names)
+                await self._close_undeclared_ports(other, allowed)
 
     async def _close_undeclared_ports(self, service: Service, allowed: Settings) -> None:
         """Close the published ports and host names that ``allowed`` lacks. This is no change by hand."""

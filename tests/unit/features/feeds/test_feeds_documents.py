@@ -105,6 +105,17 @@ async def test_the_older_service_keeps_a_contested_name_even_without_backends(wo
     assert not warning(one)
 
 
+async def test_a_service_without_backends_is_advised_to_give_up_a_contested_name(world):
+    one, _ = world.hosts
+    await serve(one, "old")
+    new = await attach(one, ask(name="new"))
+    await serve(one, "new")
+    assert warning(one).endswith("no backends; if that is meant: meshctl service update blue/old --no-https")
+    await manage.update(one.features.services.ctx, "blue/old", ServiceUpdate(https=()))
+    assert await routes(one) == {SHOP: urls(new)}
+    assert not warning(one)
+
+
 async def test_one_container_may_serve_its_name_on_two_networks(world):
     one, _ = world.hosts
     blue = await attach(one, ask(name="web"))

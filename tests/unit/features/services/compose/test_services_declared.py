@@ -343,6 +343,14 @@ async def test_a_renamed_service_takes_the_port_from_its_own_project_only(site):
     assert (site.service().published, site.service("www").published) == ((), OPEN)
 
 
+@pytest.mark.parametrize(("successor", "kept"), [("shop/www", ()), ("blog/www", ("shop.example.com",))])
+async def test_a_renamed_service_takes_the_host_name_from_its_own_project_only(site, successor, kept):
+    await site.down(await site.up(site.one, "80 https=old.example.com https=shop.example.com"))
+    await site.up(site.one, "80 https=shop.example.com", successor)
+    assert site.service().https == ("old.example.com", *kept)
+    assert site.service("www").https == ("shop.example.com",)
+
+
 async def test_two_services_can_swap_their_ports(site):
     web, api = await site.up(site.one, PUBLIC), await site.up(site.two, "80 publish=9090:80", "shop/api")
     await site.recreate(web, "80 publish=9090:80")
