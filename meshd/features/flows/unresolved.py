@@ -1,5 +1,6 @@
 """Finds the names that this host's containers have failed to resolve, in the logs of their DNS replies."""
 
+import re
 import time
 
 import trio
@@ -14,6 +15,13 @@ from meshd.model import Endpoint, EndpointId
 NAMES_MAX = 10  # per container
 LOOKUP_S = 5.0  # replies that are at most this far apart may belong to one lookup
 NEXT_ATTEMPT_S = 0.4  # how long a resolver's next attempt may take before a lookup counts as failed
+
+# A query to a DNS blocklist, for which "no such name" is the good answer (RFC 5782).
+_BLOCKLIST_QUERY = re.compile(
+    r"(\d{1,3}\.){4}"  # a reversed IPv4 address before the list's zone
+    r"|([0-9a-f]\.){32}"  # a reversed IPv6 address
+    r"|([^.]+\.){2,}(dbl|dnsbl|dnswl|rbl|rhsbl|surbl|uribl)\."  # a domain before a list's usual label
+)
 
 
 async def find_unresolved(directory: NameDirectory) -> list[tuple[dict[EndpointId, Endpoint], str]]:
@@ -50,4 +58,4 @@ def _failed_names(log: ReplyLog, host_search: list[str]) -> set[str]:
     names = {name for name, at in failed.items() if name not in resolved or resolved[name] < at - LOOKUP_S}
     # If the container's search domains are unknown, any name that extends another may be a search attempt.
     stems = tuple(f"{name}." for name in (*failed, *resolved) if "." in name or log.search is None)
-    return {name for name in names if not name.startswith(stems)}
+    return {name for name in names if not name.startswith(stems) and not _BLOCKLIST_QUERY.match(name)}

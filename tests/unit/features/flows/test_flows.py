@@ -308,6 +308,13 @@ async def test_a_bug_in_a_hosts_answer_is_reported_instead_of_ending_its_daemon(
             "api A 192.0.2.1, api.a.org A NXDOMAIN, www A NXDOMAIN, www.a.org A 192.0.2.1",
             ["api.a.org", "www"],
         ),
+        ("9.113.0.203.list.example A NXDOMAIN, 9.113.0.203.list.example.lan A NXDOMAIN", []),
+        (f"{'b.0.' * 16}list.example A NXDOMAIN", []),
+        ("a.org.dbl.list.example A NXDOMAIN, a.co.uk.multi.surbl.example A NXDOMAIN", []),
+        (
+            "0.pool.example A NXDOMAIN, 10.0.0.256 A NXDOMAIN, a.org.cdn.example A NXDOMAIN, db.dbl.org A NXDOMAIN",
+            ["0.pool.example", "10.0.0.256", "a.org.cdn.example", "db.dbl.org"],
+        ),
         (r"a\027b A NXDOMAIN", [r"a\x1bb"]),
     ],
 )
