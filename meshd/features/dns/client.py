@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import trio
 
 from meshd.features.dns import message
-from meshd.features.dns.relay import FAILED, FAILOVER_S, socket_address
+from meshd.features.dns.relay import FAILOVER_S, socket_address
 from meshd.features.dns.tcp import receive_message, with_length_prefix
 
 
@@ -22,7 +22,7 @@ async def ask(servers: Sequence[str], request: bytes, *, tcp: bool) -> bytes | N
         ):
             await sock.connect(socket_address(server))
             reply = await (_query_over_tcp if tcp else _query_over_udp)(sock, request)
-            if len(reply) >= 4 and reply[3] & message.RCODE not in FAILED:
+            if len(reply) >= 4 and reply[3] & message.RCODE not in message.FAILED:
                 return reply
     return None
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 A, SOA, PTR, MX, AAAA, SRV, OPT = 1, 6, 12, 15, 28, 33, 41
 IN = 1
 NOERROR, SERVFAIL, NXDOMAIN, REFUSED, BADVERS = 0, 2, 3, 5, 16
+FAILED = (SERVFAIL, REFUSED)  # the response codes with which a server gives no answer
 
 RESPONSE, OPCODE, AUTHORITATIVE, TRUNCATED = 0x8000, 0x7800, 0x0400, 0x0200
 RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED, RCODE = 0x0100, 0x0080, 0x0010, 0x000F
@@ -47,6 +48,11 @@ class Question(NamedTuple):
 def is_request(packet: bytes) -> bool:
     """Return whether a packet is a request. Replying to a response could start an endless exchange."""
     return len(packet) >= _HEADER.size and not packet[2] & RESPONSE >> 8
+
+
+def is_answer_to(reply: bytes, question: Question) -> bool:
+    """Return whether a reply repeats a question, and does not report that the server has failed."""
+    return reply.startswith(question.section, _HEADER.size) and reply[3] & RCODE not in FAILED
 
 
 def read(packet: bytes) -> Question | None:

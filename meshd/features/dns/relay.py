@@ -32,7 +32,6 @@ EXPIRY_S = 25.0
 SWEEP_S = 0.25
 SHARING_MAX = 32  # limit on unanswered queries per upstream socket, whose buffer must hold their replies
 BATCH = 64  # replies handled before other tasks get their turn
-FAILED = (message.SERVFAIL, message.REFUSED)  # the response codes with which a server gives no answer
 
 _DATAGRAM = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK  # computed once, because enum operators are slow
 _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
@@ -200,7 +199,7 @@ class Relay:
         else:
             if len(reply) < 4 or reply[:2] not in query.ids:
                 return True
-            if usable := reply[3] & message.RCODE not in FAILED:
+            if usable := reply[3] & message.RCODE not in message.FAILED:
                 self.answered = True
             if usable or query.flow:
                 self._replies.append((query, reply))

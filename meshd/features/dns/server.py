@@ -76,6 +76,7 @@ class Resolver:
         self.listeners: list[Callable[[Sequence[str]], None]] = []
         # Finds the proxy in a Docker container. The Docker feature replaces this function.
         self.proxy_of: Callable[[EndpointId], Proxy | None] = lambda _: None
+        self.docker_lookups = outage.DockerLookups()  # set by the proxies in Docker containers
         self.queries = Counter(answered=0, relayed=0)
         self._stopping = False
         self.started = trio.Event()  # set once the name server runs, or has found that it cannot
@@ -162,6 +163,8 @@ class Resolver:
         router = functools.partial(self._choose_upstream, flows)
         self._udp = UdpServer(self.directory, router, open_queries, self.queries, self._refused)
         streams = TcpServer(self.directory, router, connections, self.queries, self._refused)
+        relayed = outage.ResolverCheck(self._udp.relay, lambda: self.upstream_for(""))
+        docker = outage.ResolverCheck(self.docker_lookups, lambda: self.own_resolvers)
         self.started.set()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.directory.follow)
@@ -169,9 +172,7 @@ class Resolver:
             nursery.start_soon(self._maintain_redirect)
             nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)
-            nursery.start_soon(
-                outage.watch_resolver_outage, self._cluster, self._udp.relay, lambda: self.upstream_for("")
-            )
+            nursery.start_soon(outage.watch_resolver_outage, self._cluster, relayed, docker)
             for sock in tcp:
                 nursery.start_soon(streams.run, sock)
             for sock in udp[:1]:

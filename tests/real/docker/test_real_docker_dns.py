@@ -202,6 +202,35 @@ def test_an_internal_network_leaks_no_query(helped):
     assert ask(helped, "worker", "db") == helped.db["back"]
 
 
+@pytest.mark.parametrize("advice", ["repair", "replace"])
+@pytest.mark.every_docker
+def test_a_dead_resolver_is_an_alarm_until_its_advice_is_followed(helped, advice):
+    def failing():
+        assert ask(helped, "elsewhere", "example.org") == OUTSIDE
+        assert ask(helped, "app", "db") == helped.db["green"]
+        assert ask(helped, "app", "example.org") != OUTSIDE
+        return [each for each in helped.host.status()["health"] if "resolvers fail" in each]
+
+    # Every version of Docker queries a loopback resolver from the host.
+    dead = "127.0.0.54" if advice == "repair" else CLOSED
+    use_resolvers(helped, dead)
+    helped.engine.run("app", "green")
+    helped.engine.run("elsewhere", "green", "--dns", FIRST)
+    wait_for("the alarm", 2 * SOON_S, failing)
+    (text,) = failing()
+    assert f"({dead})" in text
+    assert "/etc/resolv.conf and restart the containers" in text
+    with contextlib.ExitStack() as stack:
+        if advice == "repair":
+            stack.enter_context(pytest.MonkeyPatch.context()).setitem(ANSWERS, dead, ANSWERS[FIRST])
+            stack.enter_context(helped.site.serving(helped.host.ns, dead))
+        else:
+            use_resolvers(helped, FIRST)
+            helped.engine.well("restart", "-t", "0", "app")
+        all_is_well(helped)  # although no container asks
+        becomes(OUTSIDE, ask, helped, "app", "example.org")
+
+
 @pytest.mark.every_docker
 def test_dockers_own_names_come_first(helped, programs):
     engine = helped.engine

@@ -88,6 +88,7 @@ class _Container:
         self.forwarders: list[str] | None = None  # see sandboxes.read_upstream_resolvers
         self.forwarders_known = False
         self.waited = False  # whether a query has waited for the current helper to describe the container
+        self._forwarded: message.Question | None = None  # its latest query for the host's resolvers
 
     async def reply(self, request: bytes, *, tcp: bool) -> bytes | None:
         """Return meshd's reply to a request, or None if Docker's resolver must answer."""
@@ -101,6 +102,7 @@ class _Container:
             return None
         ours = self._cluster_reply(client._replace(internal=False), question, tcp=tcp) if question else None
         if ours is None and not client.internal:
+            self._note_forwarded(question, tcp=tcp)
             return None
         sandbox = await self._wait_for_sandbox()
         if sandbox is None:  # Docker may have the same name, and the container may have Docker's networks
@@ -121,7 +123,19 @@ class _Container:
         if ours is None and await self._is_internal_only(sandbox, client):
             ours = directory.reply_to(client, question, tcp=tcp) if question else None
             return ours.pack(request) if ours else message.error(request, message.REFUSED)
+        if ours is None:
+            self._note_forwarded(question, tcp=tcp)
         return None if ours is None else ours.pack(request)
+
+    def _note_forwarded(self, question: message.Question | None, *, tcp: bool) -> None:
+        """Count a UDP query towards the alarm dead-resolvers, if Docker will ask the host's resolvers."""
+        sandbox = self._owner.sandboxes.by_key.get(self.key)
+        if tcp or question is None or sandbox is None or sandbox.resolvers:
+            return
+        # Depending on ndots, Docker itself denies an unknown name without a dot.
+        if "." in question.name and not self._owner.sandboxes.knows(self.key, question.name):
+            self._forwarded = question
+            self._owner.resolver.docker_lookups.asked = True
 
     def log(self, reply: bytes) -> None:
         """Log a reply to this container, whether it is meshd's or Docker's."""
@@ -129,6 +143,8 @@ class _Container:
         replies.add(reply, time.monotonic())
         if sandbox := self._owner.sandboxes.by_key.get(self.key):
             replies.search = sandbox.search
+        if self._forwarded and message.is_answer_to(reply, self._forwarded):
+            self._owner.resolver.docker_lookups.answered = True
 
     def _needs_labels(self, question: message.Question) -> bool:
         """Return whether a question may be for a name in the container's project, or for its own name."""

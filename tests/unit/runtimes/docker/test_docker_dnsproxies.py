@@ -66,6 +66,43 @@ async def test_who_answers(autojump_clock, internal, networks_seen, forwarders, 
     assert (reply and dns.rcode.to_text(dns.message.from_wire(reply).rcode())) == answer
 
 
+@pytest.mark.parametrize(
+    ("internal", "names", "own_dns", "name", "code", "noted"),
+    [
+        (False, ONLY_OURS, [], "example.org", "NOERROR", (True, True)),
+        (False, ONLY_OURS, [], "example.org", "NXDOMAIN", (True, True)),
+        (False, ONLY_OURS, [], "example.org", "SERVFAIL", (True, False)),
+        (False, ONLY_OURS, [], "example.org", "REFUSED", (True, False)),
+        (False, ONLY_OURS, ["192.0.2.9"], "example.org", "SERVFAIL", (False, False)),
+        (False, ONLY_OURS, [], "cahce", "NOERROR", (False, False)),
+        (False, ONLY_OURS, [], "db.mesh.internal", "NOERROR", (False, False)),
+        (False, {NET: [], "own": ["cache.own"]}, [], "cache.own", "NOERROR", (False, False)),
+        (True, ONLY_OURS, [], "example.org", "NXDOMAIN", (False, False)),
+        (True, ALSO_DOCKERS, [], "example.org", "SERVFAIL", (True, False)),
+    ],
+)
+async def test_only_lookups_at_the_hosts_resolvers_count_for_their_alarm(
+    autojump_clock, internal, names, own_dns, name, code, noted
+):
+    (cluster,) = World().hosts
+    await networks.create_network(
+        cluster, NetworkRequest("blue", "overlay", ("10.1.0.0/24",), internal=internal)
+    )
+    await run(cluster, "db", {}, names)
+    await cluster.features.dns.resolver.directory.load()
+    proxies = cluster.features.docker.ctx.container_names.proxies
+    proxies.sandboxes.put(ContainerDnsInfo("db", "db", names, resolvers=own_dns))
+    container = proxies._containers["db"]
+    for asked, result in ((name, code), ("db", "NOERROR")):  # the answer for a container must not count
+        query = dns.message.make_query(asked, "A")
+        await container.reply(query.to_wire(), tcp=False)
+        reply = dns.message.make_response(query)
+        reply.set_rcode(dns.rcode.from_text(result))
+        container.log(reply.to_wire())
+    lookups = cluster.features.dns.resolver.docker_lookups
+    assert (lookups.asked, lookups.answered) == noted
+
+
 SHOP, BLOG = ({"com.docker.compose.project": each} for each in ("shop", "blog"))
 BACKEND = {"app": "api"}
 
