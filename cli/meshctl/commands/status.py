@@ -29,7 +29,8 @@ CONTAINER_REMEDIES = {
 @click.option(
     "--dismiss",
     is_flag=True,
-    help="Clear the warnings about crashed containers, and about changes that another host overwrote.",
+    help="Clear the warnings about crashed containers, changed addresses, "
+    "and changes that another host overwrote.",
 )
 @click.pass_obj
 def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:

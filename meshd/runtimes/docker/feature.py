@@ -90,7 +90,7 @@ class DockerFeature(Feature):
     ) -> None:
         self.cluster = cluster
         self.resolver = resolver
-        self.network_sync = NetworkSync(cluster, self._is_docker_down)
+        self.network_sync = NetworkSync(cluster, self._has_outage_alarm)
         self.ctx: DockerContext | None = None  # None until Docker uses meshd on this host
         self._endpoint_ctx = endpoint_ctx
         self._cluster_lock = cluster_lock
@@ -120,6 +120,11 @@ class DockerFeature(Feature):
 
     def _is_docker_down(self) -> bool:
         return self.ctx is not None and self.ctx.container_names.is_docker_down()
+
+    def _has_outage_alarm(self) -> bool:
+        """Return whether Docker is down and had containers, so that an alarm of its own says so."""
+        names = self.ctx.container_names if self.ctx else None
+        return names is not None and names.is_docker_down() and names.crashes.expects_containers()
 
     @on_demand
     async def load(self) -> "DockerContext":

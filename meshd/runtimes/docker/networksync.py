@@ -34,9 +34,9 @@ OUT_OF_STEP = AlarmKind("docker-sync", check="Docker")
 class NetworkSync:
     """Runs `meshctl docker sync` after each change to a network, after a failure, and every RECHECK_S."""
 
-    def __init__(self, cluster: Cluster, is_docker_down: Callable[[], bool]) -> None:
+    def __init__(self, cluster: Cluster, has_outage_alarm: Callable[[], bool]) -> None:
         self._cluster = cluster
-        self._is_docker_down = is_docker_down
+        self._has_outage_alarm = has_outage_alarm
         self._running = False
         self._due = 0.0
         self._retry_s = RETRY_S[0]
@@ -55,7 +55,7 @@ class NetworkSync:
         """Start `meshctl docker sync` if it is due, as it is once Docker is back after an outage."""
         cluster = self._cluster
         now = self._cluster.clock.now()
-        if not cluster.settings.docker.sync_networks or self._is_docker_down():
+        if not cluster.settings.docker.sync_networks or self._has_outage_alarm():
             cluster.alarms.clear(OUT_OF_STEP)
             self._due = 0.0
         elif now >= self._due and not self._running and cluster.ready and self._knows_all_networks(now):
@@ -78,7 +78,7 @@ class NetworkSync:
             reason = str(error)
         finally:
             self._running = False
-        if reason is None or self._is_docker_down():
+        if reason is None or self._has_outage_alarm():
             self._cluster.alarms.clear(OUT_OF_STEP)
             self._retry_s = RETRY_S[0]
         else:

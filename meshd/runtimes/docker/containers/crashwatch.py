@@ -66,9 +66,13 @@ class CrashWatcher:
         self._writing = trio.Lock()
         services.listeners.append(self._service_changed)
 
+    def expects_containers(self) -> bool:
+        """Return whether any container ran when Docker last answered."""
+        return bool(self._running)
+
     def is_watching(self) -> bool:
         """Return whether any container is expected to run, or is reported."""
-        return bool(self._running) or self._published() != Crashes(())
+        return self.expects_containers() or self._published() != Crashes(())
 
     def containers_changed(self) -> None:
         """Review the containers soon."""

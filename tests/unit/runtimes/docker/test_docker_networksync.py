@@ -85,11 +85,14 @@ async def test_a_failure_is_an_alarm_and_is_retried_ever_later(site, output, rea
     assert "docker-sync" not in site.host.alarms
 
 
-async def test_it_is_silent_while_docker_is_down_and_runs_as_soon_as_docker_is_back(site):
-    proxies = (await site.host.features.docker.load()).dns_proxies
+async def test_it_is_silent_while_another_alarm_reports_that_docker_is_down(site):
+    docker = await site.host.features.docker.load()
+    proxies = docker.dns_proxies
     site.output = b"error: cannot connect to the Docker daemon\n"
-    assert await site.after(0) == 1
     proxies.trouble = "Connection refused"
+    assert await site.after(0) == 1
+    assert "docker-sync" in site.host.alarms  # no container went down, so nothing else reports the outage
+    docker.container_names.crashes.expects_containers = lambda: True
     assert await site.after(600) == 1
     assert not site.host.alarms
     proxies.trouble = ""
