@@ -237,7 +237,7 @@ def _read_json(path: str, form: type[T]) -> T:
     return form()
 
 
-@functools.lru_cache(4096)
+@functools.lru_cache(8192)
 def _decode_file(path: str, form: type, _version: tuple[int, ...]) -> object:
     return msgspec.json.decode(Path(path).read_bytes(), type=form)
 
