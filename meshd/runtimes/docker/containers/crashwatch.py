@@ -93,7 +93,7 @@ class CrashWatcher:
         ours += (each.container for each in self._formers.values())
         if any(each.id == ended.id or each.name == ended.name for each in ours):
             if self._dockerd_started_at is not None:  # it may have started after the last review
-                self._running.setdefault(ended.id, Sighting(ended.name, self._dockerd_started_at))
+                self._running.setdefault(ended.id, Sighting(ended.name[:255], self._dockerd_started_at))
             fields = {
                 "name": ended.name,
                 "exit_code": ended.exit_code,
