@@ -5,6 +5,7 @@ from collections import Counter
 import msgspec
 
 from meshd import __version__
+from meshd.core.state import compose
 from meshd.core.state.readiness import Health
 from meshd.core.swim.members import State
 from meshd.features.acceleration.feature import AccelerationSwitch
@@ -191,6 +192,9 @@ def unhealthy_containers(tables: Tables) -> list[UnhealthyShape]:
         (each.name, each.host): each.health if each.health in (Health.PAUSED, Health.UNHEALTHY) else "failing"
         for each in tables.endpoints.unhealthy.values()
         if (member := tables.members.get(each.host)) and member.state not in (State.FAILED, State.LEFT)
+        if not compose.identity_from_labels(
+            each.labels
+        ).one_off  # it inherits a check that is not meant for it
     }
     return sorted(
         UnhealthyShape(name, tables.host_name(host), state) for (name, host), state in states.items()

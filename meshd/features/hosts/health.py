@@ -77,6 +77,7 @@ def crashed_containers(tables: Tables) -> list[tuple[str, Crash]]:
     found = crashes_by_host(tables)
     own = [(tables.host_name(tables.me), crash) for crash in found.pop(tables.me, ())]
     remote = [(tables.host_name(host), crash) for host in sorted(found) for crash in found[host]]
+    remote.sort(key=lambda each: each[1].reason == WITHOUT_DOCKER)  # one outage must not crowd out the others
     return own + remote[:REMOTE_CRASHES_MAX]
 
 

@@ -27,6 +27,7 @@ ON_FAILURE = "--restart=on-failure"
 HEALTHY = "--health-cmd=true --health-interval=1s"
 RELOAD = "kill --signal=HUP"
 GROWS = "sleep 2; a=x; for i in $(seq 28); do a=$a$a; done"
+STOPS_WITH_ERROR = "trap 'exit 143' TERM; sleep 999 & wait"
 OOM = f"out of memory, {KILLED}"
 
 
@@ -60,6 +61,9 @@ ENDINGS = {
         Ending("error", COMPOSE, [], "exit code 3", "exit 3"),
         Ending("error_255", COMPOSE, [], "exit code 255", "exit 255"),
         Ending("late_error", "", [], "exit code 3", "sleep 11; exit 3"),
+        Ending(
+            "fails_again", "", ["wait", "start"], "exit code 3", "[ -e /ran ] || sleep 11; : >/ran; exit 3"
+        ),
         Ending("typo", "", [], "", "exit 3"),  # its user is still watching
         Ending("job", COMPOSE, [], "", "true"),
         Ending("healthy_job", f"{COMPOSE} {HEALTHY}", [], "", "sleep 6"),
@@ -99,6 +103,7 @@ ENDINGS = {
         Ending("slow_stop", COMPOSE, ["stop -t 5"], "", "trap : TERM; sleep 999 & wait; sleep 999"),
         Ending("kill", UNLESS, ["kill"], ""),
         Ending("restart", COMPOSE, ["restart"], ""),
+        Ending("sidecar_restarts", "--network=container:owner", ["restart"] * 3, "", STOPS_WITH_ERROR),
         Ending("paused_stop", COMPOSE, ["pause", "stop"], ""),
         Ending("remove", ALWAYS, ["rm -f"], ""),
         Ending("disconnect", ALWAYS, ["network disconnect wiki"], ""),
@@ -297,6 +302,13 @@ services:
         run_compose(ending)
         expect_service(0, False)
     docker.well("container", "prune", "-f")
+    run_compose("up --no-start")  # as a failed update leaves it
+    expect_service(0, True)
+    run_compose("up -d")
+    expect_service(1, False)
+    run_compose("down")
+    docker.stop()
+    docker.start()
     docker.host.stop()
     docker.host.start()
     time.sleep(SETTLE_S + POLL_S)
@@ -311,6 +323,12 @@ services:
     expect_service(0, True)
     docker.well("rm", "plain")
     expect_service(0, False)
+
+    start_plain()
+    docker.well("rm", "-f", "plain")
+    docker.run("broken", "wiki", "--label=meshd.service=web 80", command=("sleep", "1"))
+    time.sleep(SETTLE_S + POLL_S)
+    expect_service(0, True)
 
     start_plain("--rm")
     kill(docker, "plain")

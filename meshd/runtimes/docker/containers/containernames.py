@@ -141,6 +141,7 @@ class ContainerNameSync:
             self.wanted.set()  # containers that were meant to join the network may have labels to report
         # Endpoints that were rebuilt from the kernel do not count: the host may have no Docker at all.
         has_docker = any(each.owner.startswith(f"{OWNER}/") for each in cluster.attachments.values())
+        has_docker |= self.crashes.expects_containers() and not self.is_docker_down()  # else see docker-down
         alarm = self._alarm() if has_docker else None
         self._failing_since = min(self._failing_since, now) if alarm else math.inf
         is_denied = cluster.settings.docker.names and isinstance(self._failure, PermissionError)

@@ -11,7 +11,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import Unavailable
 from meshd.features.hosts import queries
 from meshd.features.hosts.health import START_DOCKER, crashed_containers, crashes_by_host, docker_outages
-from meshd.model import SIDECAR_CUT_OFF, Crash, Kind, text_first
+from meshd.model import SIDECAR_CUT_OFF, WITHOUT_DOCKER, Crash, Kind, text_first
 from meshd.shell import quote_command
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
@@ -60,9 +60,8 @@ class CrashAlarms:
 
 
 def _alarms(tables: Tables) -> Iterator[tuple[str, Alarm]]:
-    """Yield the alarms, each with the name of what is down. A host whose Docker is down gets only one."""
-    outages = docker_outages(tables)
-    for host, names in outages.items():
+    """Yield the alarms, each with the name of what is down. Docker's containers share its alarm."""
+    for host, names in docker_outages(tables).items():
         alarm = DOCKER_DOWN(
             f"Docker is not running on {host}, so its containers are down: {text_first(names, NAMED_MAX)}",
             "see why with `journalctl -u docker`, "
@@ -73,7 +72,7 @@ def _alarms(tables: Tables) -> Iterator[tuple[str, Alarm]]:
         )
         yield "docker", alarm
     for host, crash in crashed_containers(tables):
-        if host not in outages:
+        if crash.reason != WITHOUT_DOCKER:
             yield crash.name, _alarm(host, crash)
 
 

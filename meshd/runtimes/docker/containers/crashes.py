@@ -110,7 +110,7 @@ def _crash_loop(
     # Some workers exit with 0 at intervals, and rely on the restart.
     crashes = [
         each
-        for each in exits[-run.restarts :]
+        for each in exits[max(len(exits) - run.restarts, 0) :]
         if now - each.ended_at < LOOP_WINDOW_S and (each.exit_code or each.ran_s < AT_ONCE_S)
     ]
     if len(crashes) >= LOOP_CRASHES:

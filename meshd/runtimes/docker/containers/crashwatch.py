@@ -62,7 +62,9 @@ class CrashWatcher:
         self._dockerd_started_at: float | None = None  # None until Docker's state has been read
         self._docker_down_since = math.inf
         self._exits: dict[str, list[ContainerExit]] = {}  # by container id, least recently ended first
+        self._stopped = set(self._published().stopped)  # the keys of the services that are empty on purpose
         self._changed = trio.Event()
+        self._stop_seen = trio.Event()
         self._writing = trio.Lock()
         services.listeners.append(self._service_changed)
 
@@ -80,7 +82,7 @@ class CrashWatcher:
 
     def _service_changed(self, id_: ServiceId) -> None:
         service = self._services.get(id_)
-        if service and stop_key(service) in self._published().stopped:
+        if service and stop_key(service) in self._stopped:
             self._changed.set()  # it may run again on another host
 
     def note_exit(self, ended: ContainerExit) -> None:
@@ -94,6 +96,8 @@ class CrashWatcher:
         if any(each.id == ended.id or each.name == ended.name for each in ours):
             if self._dockerd_started_at is not None:  # it may have started after the last review
                 self._running.setdefault(ended.id, Sighting(ended.name[:255], self._dockerd_started_at))
+            if ended.requested:
+                self._stop_seen.set()
             fields = {
                 "name": ended.name,
                 "exit_code": ended.exit_code,
@@ -110,29 +114,35 @@ class CrashWatcher:
         while True:
             with trio.move_on_after(delay_s):
                 await self._changed.wait()
-                await trio.sleep(SETTLE_S)
+                with trio.move_on_after(SETTLE_S):
+                    await self._stop_seen.wait()  # confirm a stop at once, because a reboot may follow
             self._changed = trio.Event()
+            if self._stop_seen.is_set():
+                self._stop_seen = trio.Event()
+                self._changed.set()  # review again when things have settled
             delay_s = retry_s = min(2 * retry_s, RETRY_MAX_S)
             # A container that ends during the read must still count as running at the next review.
             attached = self._attached()
-            if saved := await self._read(tuple(each.id for each in self._published().containers)):
+            crashed = (each.id for each in self._published().containers if each.reason != WITHOUT_DOCKER)
+            if saved := await self._read(tuple(crashed)):
                 delay_s = POLL_S if await self._review(saved, attached) else math.inf
                 retry_s = POLL_S
 
     async def _review(self, saved: SavedRuns, attached: dict[str, tuple[str, Endpoint]]) -> bool:
         """Update the record. Return whether the result can change without an event."""
         now = self._cluster.clock.wall_ms() / 1000
-        backends = {id_ for id_, _ in self._former_backends()}
+        backends = {id_ for id_, _ in self._backends()}
         healthy = {each.container.id for each in self._formers.values() if each.serving}
         async with self._writing:
             facts = Circumstances(now, saved.dockerd_started_at, self._running, backends, healthy)
             known = {each.id: each for each in self._published().containers}
             judged = (judge(run, self._exits.get(run.id, ()), known.get(run.id), facts) for run in saved.runs)
             crashes = [*filter(None, judged)]
-            stopped = self._stopped_services(self._ended_on_purpose(saved, facts))
+            self._stopped = self._stopped_services(self._ended_on_purpose(saved, facts))
+            unstarted = {run.service for run in saved.runs if not run.started_at}  # as after a failed update
             self._running = _sightings(saved, attached)
             self._dockerd_started_at = saved.dockerd_started_at
-            await self._publish(crashes, stopped)
+            await self._publish(crashes, self._stopped - unstarted)
         await self._save()
         # No event may follow a failed start, or the release of an endpoint that Docker left behind.
         is_due = any(
@@ -193,17 +203,25 @@ class CrashWatcher:
                 found.add(id_)
         return found
 
-    def _former_backends(self) -> Iterator[tuple[str, Service]]:
-        """Yield the id of each container that has left a network, with the service that it declared."""
-        for former in self._formers.values():
+    def _backends(self) -> Iterator[tuple[str, Service]]:
+        """Yield this host's past and then its present containers, each with a service that it declared."""
+        for former in sorted(self._formers.values(), key=lambda each: each.serial):
             for name in (former.name, *former.aliases):
                 if (service := self._services.named(former.network, name.lower())) and service.label:
                     yield former.container.id, service
+        for id_, attachment in self._cluster.attachments.items():
+            for service in map(self._services.get, self._services.services_with_backend(id_)):
+                if attachment.container and service and service.label:
+                    yield attachment.container.id, service
 
     def _stopped_services(self, ended: Set[str]) -> set[str]:
         """Return the services that are empty on purpose, given the containers that were just stopped."""
-        keys = {stop_key(service) for id_, service in self._former_backends() if id_ in ended}
-        keys.update(self._published().stopped)
+        keys = set(self._stopped)
+        for id_, service in self._backends():  # a service's latest container decides
+            if id_ in ended:
+                keys.add(stop_key(service))
+            elif id_ in self._running:
+                keys.discard(stop_key(service))
         return {
             stop_key(service)
             for id_, service in (self._services.items() if keys else ())

@@ -126,6 +126,7 @@ class SavedHostConfig(msgspec.Struct, frozen=True):
     NetworkMode: str = ""  # "container:ID" for a sidecar, which shares that container's network
     RestartPolicy: _RestartPolicy = _RestartPolicy()
     PortBindings: dict[str, object] | None = None
+    AutoRemove: bool = False
 
 
 def unix_time(text: str) -> float:

@@ -64,7 +64,7 @@ async def read_runs(
     runs = [
         _summarise(id_, states[id_], options, states.get(_network_owner(options)))
         for id_, (_, options) in containers.items()
-        if _may_have_crashed(states[id_], options)
+        if id_ in crashed or _may_have_crashed(states[id_], options)
     ]
     runs.sort(key=lambda run: (run.id not in crashed, not run.running, -run.ended_at))
     return SavedRuns(runs, installation.started_at(), not all(verified.values()))
@@ -120,6 +120,8 @@ def _network_owner(options: SavedHostConfig) -> str:
 def _may_have_crashed(saved: SavedContainerConfig, options: SavedHostConfig) -> bool:
     """Rule out one-off commands, and containers to which nothing has happened since their start."""
     state = saved.State
+    if options.AutoRemove:
+        return False
     if state.Running:
         return saved.RestartCount > 0 or saved.HasBeenManuallyStopped or bool(_network_owner(options))
     if (labels := saved.Config.Labels) and labels.one_off:

@@ -109,6 +109,11 @@ def test_three_crashes_are_a_loop_until_the_container_runs_longer_than_usual(see
     assert bool(judge(run, seen, None, FACTS._replace(now=NOW + up_s))) is is_loop
 
 
+def test_manual_restarts_are_no_crash_loop():
+    run = SavedRun("id", "db", NOW, NOW, running=True)
+    assert not judge(run, exits(30, 30, 30, requested=True), None, FACTS)
+
+
 def test_a_dismissed_loop_stays_dismissed_through_a_restart_of_meshd_and_further_crashes():
     run = SavedRun("id", "db", NOW, NOW, running=True, restarts=9)
     known = replace(judge(run, exits(30, 30, 30), None, FACTS), dismissed=True)
@@ -158,7 +163,7 @@ async def test_one_off_commands_and_containers_on_other_networks_are_left_out(
     data.write(data.folder("db") / "config.v2.json", json.dumps(saved))
     assert bool(await listed(data, "ours")) is is_listed
     assert not await listed(data, "other")
-    assert bool(await listed(data, "other", id_of("db"))) is is_listed  # its network was pruned
+    assert await listed(data, "other", id_of("db"))  # a known crash, even if its network was pruned
 
 
 async def listed(data, network, *crashed):
@@ -254,16 +259,18 @@ async def test_an_unreadable_list_of_running_containers_is_replaced(autojump_clo
     assert json.loads((tmp_path / FILE).read_text())["id"]["name"] == "db"
 
 
-@pytest.mark.parametrize("owner", ["shop/db", ""])
 @pytest.mark.parametrize(
-    ("states", "is_down"),
+    ("owner", "states", "is_down"),
     [
-        ([FLAG], False),
-        ([FLAG, {}], False),
-        ([{"exit_code": 1}], True),
-        ([{"exit_code": 0}], True),
-        ([{"exit_code": 1}, {}], False),
-        ([{}], True),  # it vanished without a request, like a container of `docker run --rm` that crashes
+        ("shop/db", [FLAG], False),
+        ("", [FLAG, {}], False),
+        ("shop/db", [FLAG, {"started_at": 0}], True),
+        ("shop/db", [FLAG, {"started_at": 0}, {}], False),
+        ("", [FLAG, {"running": True}, {}], True),
+        ("shop/db", [{"exit_code": 1}], True),
+        ("", [{"exit_code": 0}], True),
+        ("shop/db", [{"exit_code": 1}, {}], False),
+        ("", [{}], True),  # it vanished unasked, like a container of `docker run --rm` that crashes
     ],
 )
 async def test_an_empty_service_is_down_unless_its_container_was_stopped_or_removed(
