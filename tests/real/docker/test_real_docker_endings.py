@@ -26,7 +26,8 @@ UNLESS = "--restart=unless-stopped"
 ON_FAILURE = "--restart=on-failure"
 HEALTHY = "--health-cmd=true --health-interval=1s"
 RELOAD = "kill --signal=HUP"
-GROWS = "sleep 2; a=x; for i in $(seq 28); do a=$a$a; done"
+# Docker may miss the kernel's notice if the container ends at once, so a child process grows.
+GROWS = "sleep 2; (a=x; for i in $(seq 28); do a=$a$a; done); code=$?; sleep 1; exit $code"
 STOPS_WITH_ERROR = "trap 'exit 143' TERM; sleep 999 & wait"
 OOM = f"out of memory, {KILLED}"
 

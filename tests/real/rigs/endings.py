@@ -48,7 +48,7 @@ def expect(host, **reasons):
     try:
         wait_for("the alarms", SOON_S, matches)
     finally:
-        assert found == reasons
+        assert found == reasons, found
 
 
 def ever_reported(host):

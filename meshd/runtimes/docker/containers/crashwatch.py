@@ -138,9 +138,11 @@ class CrashWatcher:
             known = {each.id: each for each in self._published().containers}
             judged = (judge(run, self._exits.get(run.id, ()), known.get(run.id), facts) for run in saved.runs)
             crashes = [*filter(None, judged)]
-            self._stopped = self._stopped_services(self._ended_on_purpose(saved, facts))
+            ended = self._ended_on_purpose(saved, facts)
+            ended -= {id_ for id_, (_, endpoint) in attached.items() if is_running(endpoint)}  # restarted
+            self._stopped = self._stopped_services(ended)
             unstarted = {run.service for run in saved.runs if not run.started_at}  # as after a failed update
-            self._running = _sightings(saved, attached)
+            self._running = {k: v for k, v in _sightings(saved, attached).items() if k not in ended}
             self._dockerd_started_at = saved.dockerd_started_at
             await self._publish(crashes, self._stopped - unstarted)
         await self._save()
@@ -195,10 +197,11 @@ class CrashWatcher:
         found = {each.id for each in crashes if each.id not in runs and each.reason != WITHOUT_DOCKER}
         for id_ in facts.running:
             exits = self._exits.get(id_, [])
-            if run := runs.get(id_):
-                is_asked = not run.running and not run.start_failed and was_stopped(run, exits, facts)
-            else:
-                is_asked = bool(exits) and is_deliberate(exits[-1], facts)
+            if (run := runs.get(id_)) and not run.running:
+                is_asked = not run.start_failed and was_stopped(run, exits, facts)
+            else:  # it may have been removed, and Docker 20.10 reports an exit before it saves it
+                started_at = run.started_at if run else 0
+                is_asked = bool(exits) and exits[-1].ended_at > started_at and is_deliberate(exits[-1], facts)
             if is_asked:
                 found.add(id_)
         return found
