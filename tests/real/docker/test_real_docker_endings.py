@@ -63,7 +63,11 @@ ENDINGS = {
         Ending("error_255", COMPOSE, [], "exit code 255", "exit 255"),
         Ending("late_error", "", [], "exit code 3", "sleep 11; exit 3"),
         Ending(
-            "fails_again", "", ["wait", "start"], "exit code 3", "[ -e /ran ] || sleep 11; : >/ran; exit 3"
+            "fails_again",
+            "",
+            ["wait", "start", "wait"],
+            "exit code 3",
+            "[ -e /ran ] || sleep 6; sleep 5; : >/ran; exit 3",
         ),
         Ending("typo", "", [], "", "exit 3"),  # its user is still watching
         Ending("job", COMPOSE, [], "", "true"),
@@ -232,6 +236,9 @@ def test_a_container_raises_an_alarm_only_if_it_went_down_unasked(connected, und
         for name, each in endings.items():
             for step in each.steps:
                 apply(docker, name, step)
+        docker.docker(
+            "inspect", *endings
+        )  # before 28, `docker stop` returns before dockerd has saved the stop
 
     run_incident(incident, docker, take_steps)
     alarms = {name: each.alarm for name, each in endings.items() if each.alarm}

@@ -126,7 +126,7 @@ def _may_have_crashed(saved: SavedContainerConfig, options: SavedHostConfig) -> 
         return saved.RestartCount > 0 or saved.HasBeenManuallyStopped or bool(_network_owner(options))
     if (labels := saved.Config.Labels) and labels.one_off:
         return labels.one_off != "True"
-    has_started = unix_time(state.FinishedAt) - unix_time(state.StartedAt) >= STARTUP_S
+    has_started = unix_time(state.FinishedAt) - unix_time(saved.Created) >= STARTUP_S  # in any of its runs
     was_killed = state.ExitCode - 128 in signal.valid_signals()
     has_policy = options.RestartPolicy.Name not in ("", "no")
     return has_policy or (not saved.Config.AttachStdout and (has_started or was_killed))

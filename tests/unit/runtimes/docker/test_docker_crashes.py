@@ -151,11 +151,11 @@ async def test_one_off_commands_and_containers_on_other_networks_are_left_out(
 ):
     data = DataDir(tmp_path)
     state = {
-        "StartedAt": "2027-01-01T00:00:00Z",
         "FinishedAt": f"2027-01-01T00:00:{ran_s:02}Z",
         "ExitCode": code,
     }
     saved = {
+        "Created": "2027-01-01T00:00:00Z",
         "State": state,
         "Config": config,
         "NetworkSettings": {"Networks": {"blue": {"NetworkID": "ours"}}},
