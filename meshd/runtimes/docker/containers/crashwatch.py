@@ -134,6 +134,9 @@ class CrashWatcher:
         backends = {id_ for id_, _ in self._backends()}
         healthy = {each.container.id for each in self._formers.values() if each.serving}
         async with self._writing:
+            if self._dockerd_started_at is None:  # containers may have come and gone before this first review
+                for id_, (*_, last) in self._exits.items():
+                    self._running.setdefault(id_, Sighting(last.name[:255], last.ended_at))
             facts = Circumstances(now, saved.dockerd_started_at, self._running, backends, healthy)
             known = {each.id: each for each in self._published().containers}
             judged = (judge(run, self._exits.get(run.id, ()), known.get(run.id), facts) for run in saved.runs)

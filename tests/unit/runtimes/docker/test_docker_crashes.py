@@ -263,6 +263,7 @@ async def test_an_unreadable_list_of_running_containers_is_replaced(autojump_clo
     ("owner", "states", "is_down"),
     [
         ("shop/db", [FLAG], False),
+        ("shop/db", None, False),  # it was started and removed before the first review
         ("", [FLAG, {}], False),
         ("shop/db", [FLAG, {"started_at": 0}], True),
         ("shop/db", [FLAG, {"started_at": 0}, {}], False),
@@ -282,8 +283,10 @@ async def test_an_empty_service_is_down_unless_its_container_was_stopped_or_remo
     await manage.create(services.ctx, ServiceRequest("blue", "db", ("80",)), SettingsSource("db 80", owner))
     (service,) = services.service_table.values()
     former = FormerAddress(service.network, 2, (), ContainerRef("docker", "id"), "eth", 1, aliases=("db",))
-    async with watched(tmp_path, hosts, [former]) as (host, _, save):
-        for state in ({"running": True}, *states):
+    async with watched(tmp_path, hosts, [former]) as (host, watcher, save):
+        if states is None:
+            watcher.note_exit(exits(1, requested=True)[0])
+        for state in ({"running": True}, *states) if states else [{}]:
             await save(**state)
         assert services.monitor.outages() == {("blue", "db"): is_down}
         assert ("no-backends" in host.alarms) is is_down
