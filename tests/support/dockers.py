@@ -3,8 +3,12 @@
 Version 20 is Debian 12's 20.10. Versions 26 and 28 come from newer releases, each with its own client, containerd
 and Compose. Their runc needs a newer C library, so 26 uses this machine's, and 28 conda-forge's.
 Debian testing keeps no old packages, so 28 stands for the version that it has now: 28 or a later one.
+
+No package source has the engine of Docker 29, so version 29 is a stand-in: the engine of 28 with the containerd
+image store, which is 29's default, together with the client 29, Compose 5 and buildx. It runs only on lab hosts.
 """
 
+import hashlib
 import os
 import shlex
 import subprocess
@@ -16,6 +20,7 @@ from pathlib import Path
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host
+from tests.platforms.common import cached
 from tests.real.rigs import conda
 from tests.support import debian
 from tests.support.crashes import daemons
@@ -23,6 +28,7 @@ from tests.support.crashes import daemons
 RELEASES = {20: "bookworm", 26: "trixie", 28: "forky"}
 """Docker's major version -> the Debian release that has it."""
 VERSIONS = tuple(RELEASES)
+STAND_IN = 29
 PACKAGES = ("docker.io", "docker-cli", "docker-compose", "containerd")
 PROGRAMS = (
     "dockerd",
@@ -55,6 +61,7 @@ def default() -> int:
 
 def unpacked(version: int) -> Path:
     """Return a folder with the files of the packages of Docker 26 or 28."""
+    assert version != STAND_IN, f"the stand-in for Docker {STAND_IN} runs only on lab hosts"
     return debian.unpack(RELEASES[version], *PACKAGES)
 
 
@@ -69,23 +76,52 @@ def runc_prefix(version: int) -> Path | None:
 @cache
 def programs(version: int) -> dict[str, Path]:
     """Return the paths of a version's programs by name. The first call for a version may download it."""
+    if version == STAND_IN:
+        return _stand_in_programs()
     if version == installed():
         root = Path("/")
     elif version in RELEASES and version > installed():
         root = unpacked(version)
     else:
-        usable = sorted({installed(), *(each for each in VERSIONS if each > installed())})
+        usable = sorted({installed(), *(each for each in (*VERSIONS, STAND_IN) if each > installed())})
         raise ValueError(f"this machine cannot run Docker {version}, only {', '.join(map(str, usable))}")
     folders = [root / folder for folder in (PLUGINS, "usr/sbin", "usr/bin")]
     found = {name: next(f / name for f in folders if (f / name).exists()) for name in PROGRAMS}
     if compose := os.environ.get("MESHD_COMPOSE"):
-        found["docker-compose"] = conda.install("compose", f"docker-compose={compose}") / "bin/docker-compose"
+        found["docker-compose"] = _conda_compose(compose)
     prefix = runc_prefix(version) if version != installed() else None
     return found | {"runc": prefix / "bin/runc" if prefix else Path("/usr/bin/runc").resolve()}
 
 
+def _conda_compose(version: str) -> Path:
+    return conda.install("compose", f"docker-compose={version}") / "bin/docker-compose"
+
+
+def _stand_in_programs() -> dict[str, Path]:
+    found = programs(max(RELEASES))
+    return found | {
+        "dockerd": _wrapped(found["dockerd"], "--feature=containerd-snapshotter"),
+        "docker": conda.install("docker-cli", "docker-cli=29.5") / "bin/docker",
+        "docker-compose": _conda_compose(os.environ.get("MESHD_COMPOSE") or "5.5"),
+        # Compose refuses conda-forge's buildx, which has no version number.
+        "docker-buildx": debian.unpack("forky", "docker-buildx") / PLUGINS / "docker-buildx",
+    }
+
+
+def _wrapped(dockerd: Path, *flags: str) -> Path:
+    """Return a script that runs ``dockerd`` with more flags, so that they apply however a test starts it."""
+    script = f'#!/bin/sh -e\nexec {shlex.join([str(dockerd), *flags])} "$@"\n'
+
+    def build(folder: Path) -> None:
+        (folder / "dockerd").write_text(script)
+        (folder / "dockerd").chmod(0o755)
+
+    return cached(f"dockerd-{hashlib.sha256(script.encode()).hexdigest()[:8]}", build) / "dockerd"
+
+
 def reported(version: int) -> int:
     """Return the major version that the engine of ``version`` really has."""
+    version = min(version, max(RELEASES))
     found = major(programs(version)["dockerd"])
     assert found >= version if version == max(RELEASES) else found == version
     return found
@@ -93,12 +129,13 @@ def reported(version: int) -> int:
 
 def install(host: Host, version: int) -> None:
     """Make a version's programs the ones that a lab host runs. The host's /usr and /etc are its own."""
-    found, plugin = programs(version), f"/{PLUGINS}/docker-compose"
+    found = programs(version)
+    plugins = {f"/{PLUGINS}/{name}": name for name in ("docker-compose", "docker-buildx")}
     # /usr/sbin is early on a lab host's PATH.
     links = {f"/usr/sbin/{name}": str(path) for name, path in found.items()}
     if version >= 26:  # Compose 1 is no plugin
-        links[plugin] = str(found["docker-compose"])
-    script = [f"mkdir -p /{PLUGINS}", f"[ ! -L {plugin} ] || rm {plugin}"]
+        links |= {plugin: str(found[name]) for plugin, name in plugins.items() if name in found}
+    script = [f"mkdir -p /{PLUGINS}", *(f"[ ! -L {plugin} ] || rm {plugin}" for plugin in plugins)]
     for link, path in links.items():
         if link == path:  # restore this machine's file, if a link to another version has replaced it
             script.append(

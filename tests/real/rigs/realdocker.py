@@ -53,7 +53,7 @@ COMMAND_S = 120.0  # rm of a container whose plugin is away takes 45
 
 
 class Engine:
-    """dockerd and containerd on one host. ``version`` is Docker's major version: 20, 26 or 28.
+    """dockerd and containerd on one host. ``version`` is Docker's major version: 20, 26, 28 or 29.
 
     On the host, ``docker`` and ``docker-compose`` are then of that version, and reach this engine by default.
     """
