@@ -238,12 +238,9 @@ class Rollout:
             each for each in live if not self.options.no_drain and self._has_other_replicas(each["service"])
         ]
         if replicas:
-            changing = self.compose.output(*self._up, "--dry-run", "--no-start", *names, errors=True)
-            touched = {
-                word for line in changing.splitlines() if "Running" not in line for word in line.split()
-            }
+            changing = self._changing_containers(names, replicas)
             replicas = [
-                each for each in replicas if each["name"] in touched or each["service"] in restarted | forced
+                each for each in replicas if each in changing or each["service"] in restarted | forced
             ]
         with (
             waiting.drain_during_replacement(self.client, plan, replicas, self.timeout),
@@ -265,6 +262,15 @@ class Rollout:
             self._wait_until_balanced({each["service"] for each in replicas}, healthy=True)
         remaining = {each["id"] for each in self._survey_hosts().containers(plan.me)}
         return restarted | {each["service"] for each in live if each["id"] not in remaining}
+
+    def _changing_containers(self, services: list[str], containers: list[Record]) -> list[Record]:
+        """Return those of the services' containers that Compose may replace or remove."""
+        try:
+            said = self.compose.output(*self._up, "--dry-run", "--no-start", *services, errors=True)
+        except Failed:  # before Compose 2.37.3, if it would create a container with an inline config
+            return containers
+        touched = {word for line in said.splitlines() if "Running" not in line for word in line.split()}
+        return [each for each in containers if each["name"] in touched]
 
     def _has_other_replicas(self, name: str) -> bool:
         before = self.plan.before
