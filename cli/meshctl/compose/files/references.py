@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import textwrap
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +14,7 @@ import yaml
 
 from meshctl.compose.model.data import refusal
 from meshctl.compose.model.project import Compose
+from meshctl.errors import Failed
 from meshctl.listing import Record
 
 # Variables that keep each host's own value, because Docker's client would not work with another host's.
@@ -21,6 +23,7 @@ RESERVED = re.compile(
     r"|DOCKER_(HOST|CONTEXT|CONFIG|CERT_PATH|TLS|TLS_VERIFY|API_VERSION)"
 )
 INTERPOLATED = re.compile(r"\$\{?([A-Za-z_]\w*)", re.ASCII)
+DOCUMENT_MARKER = re.compile(r"^(?:---|\.\.\.)(?!\S)", re.MULTILINE)
 VALUELESS_LINE = re.compile(r"^[ \t]*(?:export[ \t]+)?([\w.-]+)[ \t]*$", re.MULTILINE)
 
 
@@ -134,15 +137,30 @@ def interpolate(command: Compose, texts: list[str]) -> list[str]:
 
 
 def read_yaml(path: Path) -> list[Record]:
-    """Return the documents of a Compose file, in which each scalar is a string or None. Raises Failed."""
+    """Return the documents of a Compose file, without interpolating its variables. Raises Failed."""
     # Unlike Compose, PyYAML's loaders reject tags such as !reset, and an anchor that is defined twice.
     events = yaml.parse(path.read_bytes(), getattr(yaml, "CBaseLoader", yaml.BaseLoader))
     try:
         return [_mapping(each) for each in _yaml_values(events, {})]
     except yaml.YAMLError as error:
+        with contextlib.suppress(Failed):
+            return _read_with_compose(path)
         mark = getattr(error, "problem_mark", None)
         where = f" in line {mark.line + 1}" if mark else ""
         raise refusal(f"{path} is not valid YAML{where}", "for details, run: docker compose config") from None
+
+
+def _read_with_compose(path: Path) -> list[Record]:
+    """Use Compose's parser, which accepts more than libyaml does, such as a dot in an anchor. Raises Failed.
+
+    Compose would resolve the includes and environment files of a project, but leaves an extension as it is.
+    """
+    documents = DOCUMENT_MARKER.split(path.read_text("utf-8-sig", "replace"))
+    probe = "name: probe\nservices: {}\nx-documents:\n"
+    probe += "".join(f"-\n{textwrap.indent(each, '  ')}\n" for each in documents)
+    command = Compose(Path("/"), ("-",), None, ("/dev/null",))
+    said = command.output("config", "--format=json", "--no-interpolate", text=probe)
+    return [_mapping(each) for each in json.loads(said)["x-documents"]]
 
 
 def _yaml_values(events: Iterator[Any], anchors: Record) -> Iterator[Any]:
