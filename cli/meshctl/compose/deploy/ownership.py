@@ -30,7 +30,9 @@ def find_presence(session: Session) -> Presence:
     name = session.project.name
     folder = session.command.folder
     form = f'--format={{{{.Label "{LABEL}.working_dir"}}}}'
-    listed = dockercli.run_for_output(None, "ps", "--all", f"--filter=label={LABEL}={name}", form)
+    # The container of a hook has no folder.
+    filters = (f"--filter=label={LABEL}={name}", f"--filter=label={LABEL}.working_dir")
+    listed = dockercli.run_for_output(None, "ps", "--all", *filters, form)
     return Presence(
         override.host_override_path(name).exists(),
         bool(manifest.read(name).deployment),

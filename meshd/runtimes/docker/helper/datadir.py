@@ -97,6 +97,7 @@ class _ComposeLabels(msgspec.Struct, frozen=True):
     project: str = msgspec.field(default="", name=compose.PROJECT)
     service: str = msgspec.field(default="", name=compose.SERVICE)
     one_off: str = msgspec.field(default="", name=compose.ONE_OFF)  # images built by Compose lack this one
+    hook: str = msgspec.field(default="", name="com.docker.compose.hook")
 
 
 class _Config(msgspec.Struct, frozen=True):

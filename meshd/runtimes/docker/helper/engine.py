@@ -100,6 +100,7 @@ class ContainerHostConfig(msgspec.Struct, frozen=True):
 
     Dns: list[str] | None = None
     DnsSearch: list[str] | None = None
+    VolumesFrom: list[str] | None = None
 
 
 class ContainerConfig(msgspec.Struct, frozen=True):
@@ -240,13 +241,13 @@ async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], No
                 ended = exits.note(
                     event.container, event.Action, event.Actor.Attributes, event.time_ns / 10**9, stop_signal
                 )
-                if event.Action in ("create", "destroy") and not _has_relevant_labels(event.Actor.Attributes):
+                if event.Action in ("create", "destroy") and not _is_tracked(event.Actor.Attributes):
                     continue
                 if event.Action == "destroy":
                     yield [ContainerFacts("", container=event.container, removed=True)]
                 elif event.Action == "die":
                     running.pop(event.container, None)
-                    labelled = event.container if _has_relevant_labels(event.Actor.Attributes) else ""
+                    labelled = event.container if _is_tracked(event.Actor.Attributes) else ""
                     if labelled or ended:
                         yield [ContainerFacts("", labels=None, container=labelled, exit=ended)]
                 # If the signal stops the container, mark its endpoints as stopping at once, without the delay
@@ -281,7 +282,7 @@ async def _list_labelled_containers(path: str) -> list[ContainerFacts]:
         listed = await get(path, "/containers/json?all=true", list[ContainerSummary])
     except (EngineResponseError, trio.TooSlowError):
         return []
-    labelled = [each for each in listed if _has_relevant_labels(each.Labels)]
+    labelled = [each for each in listed if _is_tracked(each.Labels)]
     images = {id_: await _image_labels(path, id_) for id_ in {each.ImageID for each in labelled}}
     found = [
         ContainerFacts(
@@ -304,7 +305,7 @@ async def _inspect(path: str, container: str) -> _InspectedContainer:
         return _InspectedContainer([])
     status = found.State.Health.Status if found.State.Health else ""
     checked = status if status in HEALTH else ""
-    labelled = container if _has_relevant_labels(found.Config.Labels) else ""
+    labelled = container if _is_tracked(found.Config.Labels) else ""
     labels = await labels_of(path, found)
     given = (found.Config.Labels or {}) if labels is not None and len(labels) < LABELS_MAX else {}
     inherited = _truncate_labels(
@@ -335,6 +336,9 @@ async def _inspect(path: str, container: str) -> _InspectedContainer:
 async def labels_of(path: str, container: Container) -> dict[str, str] | None:
     """Return a container's own labels for meshd, or None if Docker does not report those of its image."""
     given = container.Config.Labels or {}
+    if served := await _container_of_hook(path, container):
+        found = await labels_of(path, served)
+        return None if found is None else {**found, compose.ONE_OFF: "True"}
     return (
         _labels_not_from_image(given, await _image_labels(path, container.Image))
         if _has_relevant_labels(given)
@@ -342,9 +346,35 @@ async def labels_of(path: str, container: Container) -> dict[str, str] | None:
     )
 
 
+async def _container_of_hook(path: str, hook: Container) -> Container | None:
+    """If a container runs one of Compose's pre_start hooks, return the container that it prepares.
+
+    A hook lacks its service's labels, and its own could come from an image. But unlike an image, Compose also
+    gives it the service's alias, and the volumes of the service's container.
+    """
+    labels = hook.Config.Labels or {}
+    networks = (hook.NetworkSettings.Networks or {}).values()
+    has_alias = any(labels.get(compose.SERVICE) in (each.Aliases or ()) for each in networks)
+    sources = hook.HostConfig.VolumesFrom or []
+    if compose.ONE_OFF in labels or not has_alias or len(sources) != 1:
+        return None
+    try:
+        found = await get(path, f"/containers/{quote(sources[0], safe='')}/json", Container)
+    except (EngineResponseError, trio.TooSlowError):
+        return None
+    own = found.Config.Labels or {}
+    is_same_service = all(labels.get(key) == own.get(key) for key in COMPOSE_LABELS)
+    return found if is_same_service and compose.ONE_OFF in own else None
+
+
 def _has_relevant_labels(labels: dict[str, str] | None) -> bool:
     """Return whether a container's labels, including those from its image, may concern meshd."""
     return any(key in COMPOSE_MARKS or FOR_MESHD.match(key) for key in labels or {})
+
+
+def _is_tracked(labels: dict[str, str] | None) -> bool:
+    """Return whether a container may have labels for meshd, also as the hook of another."""
+    return _has_relevant_labels(labels) or compose.SERVICE in (labels or {})
 
 
 async def _image_labels(path: str, image_id: str) -> dict[str, str] | None:

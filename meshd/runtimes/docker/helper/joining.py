@@ -11,6 +11,7 @@ from urllib.parse import quote
 import msgspec
 import trio
 
+from meshd.core.state import compose
 from meshd.core.state.readiness import Health
 from meshd.runtimes.docker.helper import engine
 from meshd.runtimes.docker.helper.datadir import DockerdInfo
@@ -95,6 +96,10 @@ async def _describe_starting_container(
     implied = [id_[:SHORT_ID], msgspec.json.decode(text, type=_SavedContainerConfig).Config.Hostname]
     plugged = msgspec.structs.replace(given[0], DNSNames=[*(given[0].DNSNames or ()), *implied])
     name, aliases = engine.endpoint_name_and_aliases(container, plugged)
+    if compose.SERVICE in (container.Config.Labels or {}):  # only a hook's labels depend on this file
+        options = await trio.Path(root, "containers", id_, "hostconfig.json").read_bytes()
+        host_config = msgspec.json.decode(options, type=engine.ContainerHostConfig)
+        container = msgspec.structs.replace(container, HostConfig=host_config)
     labels = await engine.labels_of(path, container)
     # As a starting container, it gets no traffic from a service until Docker reports that it runs.
     return ContainerFacts(asked.endpoint, name, aliases, labels=labels, health=Health.STARTING, container=id_)

@@ -120,7 +120,7 @@ def _network_owner(options: SavedHostConfig) -> str:
 def _may_have_crashed(saved: SavedContainerConfig, options: SavedHostConfig) -> bool:
     """Rule out one-off commands, and containers to which nothing has happened since their start."""
     state = saved.State
-    if options.AutoRemove:
+    if options.AutoRemove or (saved.Config.Labels and saved.Config.Labels.hook):
         return False
     if state.Running:
         return saved.RestartCount > 0 or saved.HasBeenManuallyStopped or bool(_network_owner(options))
