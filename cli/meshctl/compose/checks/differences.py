@@ -30,6 +30,13 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
     for name in plan.starting():
         if project.services[name].get("network_mode") == "host":
             yield f"{name} uses the host's network, so it reaches remote containers only by published ports"
+        if project.services[name].get("use_api_socket"):
+            yield f"through Docker's socket, {name} can see only this host's containers"
+        if project.services[name].get("pre_start") and len(hosts(name)) > 1:
+            yield (
+                f"the pre_start hooks of {name} run on each of {format_names(hosts(name))}, perhaps at once; "
+                "to run a step only once, make it a service that the others await"
+            )
         for other, how in project.dependencies(name).items():
             if how.get("restart") and plan.me not in hosts(other) and not plan.all_hosts:
                 yield f"{name} is not restarted when {other} is updated, because that runs on another host"

@@ -73,6 +73,9 @@ def service_setting_constraints(
                 yield ColocationConstraint(
                     (name, other), f"{name} needs {other} on its host for {key}", single=False
                 )
+        for other in sorted(project.built().intersection(project.mounted_images(name))):
+            why = f"{name} needs {other} on its host, because an image volume names that service"
+            yield ColocationConstraint((name, other), why, single=False)
         for other, how in project.dependencies(name).items():
             shared = _service_networks(config) & _service_networks(project.services[other])
             if how["condition"] == COMPLETED:

@@ -51,6 +51,24 @@ class Project(NamedTuple):
         """Return the name of a service's image."""
         return str(self.services[service].get("image") or f"{self.name}-{service}")
 
+    def mounted_images(self, service: str) -> list[str]:
+        """Return the sources of a service's image volumes. Each names an image or a ``built`` service."""
+        return [
+            each["source"] for each in self.services[service].get("volumes", ()) if each["type"] == "image"
+        ]
+
+    def built(self) -> set[str]:
+        """Return the services that leave the name of their image to Compose."""
+        return {name for name, config in self.services.items() if not config.get("image")}
+
+    def extra_images(self, service: str) -> list[str]:
+        """Return the images that a service needs for its hooks and image volumes, apart from its own."""
+        hooks = (each.get("image") for each in self.services[service].get("pre_start", ()))
+        mounted = (
+            self.image(each) if each in self.built() else each for each in self.mounted_images(service)
+        )
+        return sorted({*filter(None, hooks), *mounted} - {self.image(service)})
+
 
 class Compose(NamedTuple):
     """The `docker compose` command, with the options that select a project."""

@@ -1,5 +1,6 @@
 """The route and the query with which `meshctl compose` finds a project's containers and data on all hosts."""
 
+import contextlib
 import os
 import shutil
 from collections.abc import Awaitable, Callable
@@ -13,8 +14,9 @@ from meshd.config import COMPOSE_DIR, DockerSettings
 from meshd.core.plan.recovered import is_recovered
 from meshd.core.state.compose import identity_from_labels
 from meshd.core.swim.members import State
-from meshd.errors import BadRequest, Forbidden, StateError, Unavailable
+from meshd.errors import BadRequest, Forbidden, KernelError, StateError, Unavailable
 from meshd.features.hosts import queries
+from meshd.features.hosts.health import blocked_forwarding_alarm
 from meshd.model import HostId, text_mac
 from meshd.runtimes.docker.compose.datalocations import ComposeData, list_locations
 from meshd.runtimes.docker.helper import engine, projects
@@ -25,6 +27,7 @@ from meshd.system.agent import query
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import SWITCH, QueryParameter, RequestContext, Route, resolve_host_ids
+from meshd.system.kernel.firewall.accept_rules import rules_display_name
 from meshd.system.storage import files
 
 CAPABILITY = "compose"
@@ -58,7 +61,8 @@ class ComposeHost(msgspec.Struct, frozen=True):
     bridges, and ``folders`` those of the requested paths that have files. ``guards_data`` is false if the
     host's version reports neither, and does not keep calls away from second copies. ``last_services`` has
     the services that last ran on a host that could not be asked. ``revision`` is null if the host has no
-    readable revision, or its version reports none.
+    readable revision, or its version reports none. If networks were requested, ``firewall`` has a warning for
+    each chain of another firewall that drops the traffic of meshd's networks.
     """
 
     host: str
@@ -71,6 +75,7 @@ class ComposeHost(msgspec.Struct, frozen=True):
     guards_data: bool = False
     last_services: list[str] = []
     revision: ComposeRevision | None = None
+    firewall: list[str] = []
 
 
 class ComposeProject(msgspec.Struct, frozen=True):
@@ -167,7 +172,18 @@ async def describe_local_project(
         found.folders,
         guards_data=True,
         revision=revision,
+        firewall=await _firewall_warnings(cluster) if question.networks else [],
     )
+
+
+async def _firewall_warnings(cluster: Cluster) -> list[str]:
+    """Examine the firewalls anew. The alarm needs a bridge, and lasts for a while after its remedy."""
+    closed = {}
+    if cluster.settings.firewall.open_forward:
+        with contextlib.suppress(KernelError):  # `status` reports an unusable nft
+            closed = await cluster.reconciler.in_kernel_thread(cluster.kernel.openings.closed_forward_chains)
+    alarms = (blocked_forwarding_alarm({rules_display_name(chain): why}) for chain, why in closed.items())
+    return [each.text for each in alarms if each]
 
 
 def _read_revision(project: str) -> ComposeRevision | None:

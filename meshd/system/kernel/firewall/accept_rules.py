@@ -66,6 +66,7 @@ class AcceptRuleManager:
         self._opened: set[ForeignChain] = (
             set()
         )  # the forward chains that had meshd's rules after the last pass
+        self._refused: dict[ForeignChain, KernelError] = {}  # the forward chains that did not take the rules
         # For each hook, why chains still drop meshd's packets, as of the last pass.
         self.blocked: dict[Hook, dict[ForeignChain, KernelError]] = {"forward": {}, "input": {}}
 
@@ -100,10 +101,15 @@ class AcceptRuleManager:
             self.blocked[hook] = blockers.dns_blocking_chains(self.firewalls(), refused)
         if hook != "forward":  # services/ports reports the output chains that stay closed
             return []
+        self._refused = refused
         self.blocked[hook] = refused | blockers.blocking_forward_chains(firewalls) if wanted else {}
         edits = [AcceptRuleChange(each.chain, kind) for each in done if (kind := self._change_kind(each))]
         self._opened = {each.chain for each in differences if each.want and each.chain not in refused}
         return edits
+
+    def closed_forward_chains(self) -> dict[ForeignChain, KernelError]:
+        """Return the chains that would drop any bridge's packets now. Raises KernelError."""
+        return self._refused | blockers.blocking_forward_chains(self.firewalls())
 
     def repair_queries(self) -> None:
         """Repeat the latest call of ``ensure`` for the input hook, if there was one. Raises KernelError."""

@@ -1,0 +1,48 @@
+"""`compose up` on a host whose firewall drops forwarded traffic in a table that meshd does not write."""
+
+import json
+import re
+
+import pytest
+
+from tests.support import composefolders
+from tests.support.composefolders import UP, place, write
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.usefixtures("sshd")]
+lab = composefolders.lab
+folders = composefolders.folders
+sshd = composefolders.sshd
+
+ALL = f"{UP} --all"
+WEB = {"image": "busybox", "init": True, "command": "httpd -f -h /bin", "ports": ["8080:80"]}
+
+
+@pytest.fixture
+def blocked(folders):
+    folders[1]("iptables-legacy -P FORWARD DROP")
+    yield folders[1]
+    folders[1]("iptables-legacy -P FORWARD ACCEPT; iptables-legacy -F FORWARD")
+
+
+def test_a_takeover_is_refused_until_the_remedy_is_applied(folders, blocked):
+    write([blocked], "compose.yaml", json.dumps({"services": {"web": WEB}}))
+    place([blocked], web="host2")
+    blocked("docker compose up -d")
+    running = blocked.containers()
+    for command in (UP, f"{ALL} --dry-run", ALL):
+        said = blocked.refuses(command)
+        assert "a firewall on host2 would cut off web" in said
+    assert blocked("docker ps -q") == running["web"]
+    blocked(re.search(r"run: (iptables-legacy .*)", said)[1])
+    assert "firewall" not in blocked(ALL)
+    folders[0](f"busybox wget -qO /dev/null {blocked.host.address}:8080/sh")
+
+
+def test_a_move_is_refused_but_a_new_service_and_an_update_only_get_a_warning(folders, blocked):
+    origin = folders[0]
+    write([origin], "compose.yaml", json.dumps({"services": {"web": WEB, "other": WEB | {"ports": []}}}))
+    place([origin], other="host2")
+    assert "a firewall drops the traffic of other" in origin(ALL)
+    assert "a firewall drops the traffic of other" in origin(f"{ALL} --recreate other")
+    place([origin], other="host2", web="host2")
+    assert "a firewall on host2 would cut off web" in origin.refuses(ALL)
