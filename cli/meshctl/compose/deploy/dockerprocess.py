@@ -19,6 +19,12 @@ class DockerProcess:
         self.input = cast("BufferedWriter", self._process.stdin)
         self.output = cast("BufferedReader", self._process.stdout)
 
+    def read_rest(self) -> bytes:
+        """End the command's input, and return its remaining output."""
+        with contextlib.suppress(BrokenPipeError):
+            self.input.close()
+        return self.output.read()
+
     def finish(self) -> int:
         """End the command's input, and return its exit status."""
         with contextlib.suppress(BrokenPipeError):

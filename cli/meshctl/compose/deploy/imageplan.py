@@ -72,7 +72,7 @@ class Need(NamedTuple):
     service: str  # the one whose policy applies
     policy: Policy
     hosts: list[str]
-    users: list[str]  # the services
+    users: dict[str, list[str]]  # the hosts of each service whose containers run it, unlike its hooks
 
 
 class Step(NamedTuple):
@@ -91,21 +91,33 @@ class Step(NamedTuple):
 def list_needs(
     project: Project, services: Mapping[str, list[str]], *, build: bool, pull: str | None
 ) -> list[Need]:
-    """Return the images of the ``services`` that each host will run."""
-    users: dict[tuple[str, str], dict[str, Policy]] = {}
-    for name, config in project.services.items():
-        if any(name in each for each in services.values()):
-            policies = users.setdefault((project.image(name), config.get("platform", "")), {})
+    """Return the images of the ``services`` that each host will run, and of their hooks and image volumes."""
+    needs: dict[tuple[str, str], Need] = {}
+    for name in project.services:
+        hosts = sorted(host for host in services if name in services[host])
+        for service, image, config in image_sources(project, name) if hosts else ():
             is_periodic = config.get("pull_policy", "").startswith(("daily", "weekly", "every_"))
-            policies[name] = Policy.of(
-                config, build=build, pull="always" if is_periodic and not pull else pull
-            )
-    needs = []
-    for (image, platform), policies in users.items():
-        service = max(policies, key=policies.__getitem__)  # a service that builds the image comes first
-        hosts = sorted(host for host in services if policies.keys() & services[host])
-        needs.append(Need(image, platform, service, policies[service], hosts, [*policies]))
-    return sorted(needs, key=lambda each: not each.policy.may_build)
+            policy = Policy.of(config, build=build, pull="always" if is_periodic and not pull else pull)
+            key = (image, config.get("platform", ""))
+            need = needs.get(key, Need(*key, service, policy, [], {}))
+            if policy > need.policy:  # a service that builds the image comes first
+                need = need._replace(service=service, policy=policy)
+            users = need.users | ({name: hosts} if image == project.image(name) else {})
+            needs[key] = need._replace(hosts=sorted({*need.hosts, *hosts}), users=users)
+    return sorted(needs.values(), key=lambda each: not each.policy.may_build)
+
+
+def image_sources(project: Project, name: str) -> Iterator[tuple[str, str, Record]]:
+    """Yield each image that a service needs, between the service and the settings that provide it."""
+    config = project.services[name]
+    yield name, project.image(name), config
+    for image in project.extra_images(name):
+        owners = [each for each in project.services if project.image(each) == image]
+        if builder := next((each for each in owners if "build" in project.services[each]), None):
+            yield builder, image, project.services[builder]
+        else:
+            policy = config.get("pull_policy", "missing").replace("build", "missing")
+            yield name, image, {"image": image, "pull_policy": policy}
 
 
 class Distribution:
@@ -214,7 +226,7 @@ class Distribution:
         if host in self.copies and len(self._running_digests(host)) > 1 and not is_asked:
             return [*self.running[host], self.copies[host]][
                 0
-            ]  # no revision says which of the replicas is right
+            ]  # no revision says which of the images is right
 
         def rank(name: str) -> tuple[bool, bool, float, bool]:
             copy = self.copies[name]
@@ -279,6 +291,19 @@ class Distribution:
             hint = f"build or load it on {host}, or push it to a registry, or set the service's `platform`"
         return Failed(f"{what}; {UNCHANGED}", hint)
 
+    def check_replicas(self, final: Mapping[str, Image]) -> None:
+        """Raise Failed if the ``final`` image of each host would make a service's replicas differ."""
+        need = self.need
+        for service, hosts in need.users.items():
+            kinds = {(self.architectures[host], final[host].digest) for host in hosts}
+            if len(kinds) > len(dict(kinds)) and "@" not in need.image:  # a digest may cover several variants
+                hint = f"to use the registry's on all, add --pull; to use one built on {self.origin}, --build"
+                raise Failed(
+                    f"the replicas of {service} on {format_names(hosts)} have different images named "
+                    f"{need.image}; {UNCHANGED}",
+                    "to build one for all, add --build" if need.policy.may_build else hint,
+                )
+
     def warnings(self, final: Mapping[str, Image]) -> Iterator[str]:
         """Yield warnings about the ``final`` image of each host."""
         need = self.need
@@ -307,7 +332,7 @@ class Distribution:
         if unused and not self.request.is_rollback:
             yield (
                 f"{format_names(unused)} has a newer {need.image}, which is not used; "
-                f"to update {format_names(need.users)}, add {option}"
+                f"to update {format_names(need.users or [need.service])}, add {option}"
             )
 
 

@@ -5,7 +5,15 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from meshctl.compose.deploy import imagestore
-from meshctl.compose.deploy.imageplan import UNCHANGED, Distribution, Need, Policy, Request, list_needs
+from meshctl.compose.deploy.imageplan import (
+    UNCHANGED,
+    Distribution,
+    Need,
+    Policy,
+    Request,
+    image_sources,
+    list_needs,
+)
 from meshctl.compose.files import history, override
 from meshctl.compose.local.recreation import Reason
 from meshctl.compose.model.placement import format_names
@@ -34,11 +42,13 @@ class Images:
 
     def forecast(self) -> Iterator[tuple[str, str, Reason]]:
         """Yield each host and service whose image changes, with the reason to show."""
+        project = self._group.project
         for found in self._planned:
             need = found.need
             is_open = any(step.need == need and step.action != "receive" for step in self.steps)
             final = {host: chosen for host in need.hosts if (chosen := found.choice(host))}
             if not is_open:
+                found.check_replicas(final)
                 warn(*found.warnings(final))
             for host in need.hosts:
                 if is_open and not found.pinned(host):
@@ -46,6 +56,12 @@ class Images:
                     yield from ((host, name, reason) for name in need.users)
                 elif host in final and any(each.digest != final[host].digest for each in found.running[host]):
                     yield from ((host, name, Reason("its image changes")) for name in need.users)
+                if is_open or found.copies.get(host) != final.get(host):
+                    reason = Reason("its image volume may change", is_uncertain=True)
+                    mounting = (
+                        each for each in project.services if need.image in project.mounted_images(each)
+                    )
+                    yield from ((host, name, reason) for name in mounting)
 
     def provide(self) -> None:
         """Carry out the steps. The transfers depend on the results of the builds and pulls. Raises Failed."""
@@ -95,7 +111,7 @@ class Images:
             return fresh
         if origin not in pulled and pull(group.origin):  # it may be the only host that can use the registry
             return {origin}
-        own = found.copies.get(origin)  # the containerd store does not show that it was built by hand
+        own = found.copies.get(origin)  # the containerd store may not show that it was built by hand
         known = self._request.known
         is_new = own and known and (own.digest not in known or self._request.is_binding)
         if not (need.policy.may_build or is_new or any(each.is_local for each in found.copies.values())):
@@ -118,6 +134,7 @@ class Images:
             final[host] = chosen
             if source := found.source_for(host, fresh):
                 receivers.setdefault((source, chosen.digest), []).append(connections[host])
+        found.check_replicas(final)
         warn(*found.warnings(final))
         if "@" in need.image:
             return
@@ -172,4 +189,13 @@ def provide_local_images(command: Compose, plan: Plan, *, build: bool, pull: str
             elif is_missing:
                 what = f"this host lacks the image {project.image(name)} of {name}; nothing was changed"
                 raise Failed(what, "pull, load or build it here")
+        for name in plan.starting():
+            _, *extras = image_sources(project, name)
+            for service, image, config in extras:
+                policy = Policy.of(config, build=build, pull=pull)
+                if policy.must_pull or (policy.may_pull and not inspect("image", image)):
+                    imagestore.pull(image, "")
+                if not inspect("image", image):
+                    what = f"this host lacks the image {image} of {service}; nothing was changed"
+                    raise Failed(what, "pull, load or build it here")
     return changed

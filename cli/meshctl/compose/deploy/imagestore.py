@@ -1,9 +1,11 @@
 """A worker's operations on its host's Docker images."""
 
 import contextlib
+import functools
 import hashlib
 import json
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from datetime import datetime
@@ -16,8 +18,10 @@ from meshctl.compose.model.project import inspect
 from meshctl.compose.remote.session import Session, operation
 from meshctl.errors import Failed
 from meshctl.listing import Record
+from meshctl.report import note
 
 CHUNK_BYTES = 2 << 20
+UNPACK_ERROR = "Error unpacking image"
 # The settings of an image that all versions of Docker report, apart from its labels.
 SETTINGS = (
     "Cmd",
@@ -60,15 +64,39 @@ def _find_image(name: str) -> Image | None:
 def _describe_image(found: Record) -> Image:
     config = found.get("Config") or {}
     content = [found["RootFS"].get("Layers"), *(config.get(key) or None for key in (*SETTINGS, "Labels"))]
-    # The containerd store gives every image a RepoDigest, but annotates those that it has loaded.
-    was_loaded = "io.containerd.image.name" in found.get("Descriptor", {}).get("annotations", ())
     return Image(
         digest=hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest(),
         architecture=found["Architecture"],
         created=datetime.fromisoformat(found["Created"]).timestamp() if found.get("Created") else 0,
-        is_local=was_loaded or not found.get("RepoDigests"),
+        is_local=_is_local(found),
         id=found["Id"],
     )
+
+
+def _is_local(found: Record) -> bool:
+    """Return whether an image is known to have been built or loaded, and not pulled or pushed."""
+    if not found.get("RepoDigests"):
+        return True
+    if not (descriptor := found.get("Descriptor")):  # only the containerd store has one
+        return False
+    if "io.containerd.image.name" in descriptor.get("annotations", ()):  # it was loaded
+        return True
+    if identity := found.get("Identity"):  # from Docker 29.2 on
+        return "Pull" not in identity
+    # That store gives every image a RepoDigest, but containerd labels the content that a registry has.
+    if not (ctr := _containerd_command()):
+        return False
+    listed = dockercli.run([*ctr, "content", "list", f"digest=={descriptor['digest']}"]).stdout
+    return descriptor["digest"] in listed and "containerd.io/distribution.source." not in listed
+
+
+@functools.cache
+def _containerd_command() -> list[str]:
+    """Return the command for the containerd that stores Docker's images, or [] if it is not known."""
+    found = json.loads(dockercli.run_for_output(None, "info", "--format={{json .}}")).get("Containerd")
+    if not (found and shutil.which("ctr")):
+        return []
+    return ["ctr", f"--address={found['Address']}", f"--namespace={found['Namespaces']['Containers']}"]
 
 
 def _has_dockerfile(build: Record) -> bool:
@@ -87,6 +115,11 @@ def build_image(session: Session, service: str) -> None:
 
 @operation
 def pull_image(_session: Session, image: str, platform: str) -> bool:
+    """Like ``pull``, on a worker's host."""
+    return pull(image, platform)
+
+
+def pull(image: str, platform: str) -> bool:
     """Pull an image, and return whether that worked. Docker prints the reason if not."""
     options = [f"--platform={platform}"] if platform else []
     command = ["docker", "pull", "--quiet", *options, "--", image]
@@ -129,7 +162,14 @@ def load_image(session: Session, image: str, chunk: bytes) -> None:
         with contextlib.suppress(BrokenPipeError):
             _loaders[image].input.write(chunk)
             return
-    if _loaders.pop(image).finish():
+    loader = _loaders.pop(image)
+    said = loader.read_rest().decode(errors="replace")
+    # If the containerd store cannot unpack an image, as on a full disk, it keeps the tag and exits with 0.
+    unpacking = said.partition(UNPACK_ERROR)[2].strip()
+    if unpacking:
+        dockercli.run(["docker", "rmi", "--", image])  # so that the next deployment sends it again
+        note(f"{UNPACK_ERROR} {unpacking}")
+    if loader.finish() or unpacking:
         raise Failed(
             f"docker load of {image} failed; {UNCHANGED}", "correct the error above, and repeat the command"
         )

@@ -71,8 +71,10 @@ def find_changes(
         if name in balanced and balanced[name].label != labels.get(balance.LABEL):
             yield Reason("its load balancing has changed")
         if hashes.get(name) != labels.get(HASH):
-            # Compose 2.26 takes the container id in volumes_from for one more dependency.
-            is_uncertain = not hashes or "volumes_from" in made.project.services[name]
+            # Compose 2.26 takes the container id in volumes_from for one more dependency, and 2.40 hashes the
+            # id of an image volume instead of its name.
+            has_ids = "volumes_from" in made.project.services[name] or made.project.mounted_images(name)
+            is_uncertain = not hashes or bool(has_ids)
             yield _have_changed("its settings", is_uncertain=is_uncertain)
         if _lacks_volume_or_network(made.project, name, container):  # Compose 2.26 does not
             yield Reason("Compose may attach another volume or network", is_uncertain=True)

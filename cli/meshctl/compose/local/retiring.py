@@ -3,6 +3,7 @@
 Such a container keeps serving for as long as possible, unless it has something that a new container needs.
 """
 
+import contextlib
 import re
 from collections.abc import Collection, Iterator
 
@@ -13,8 +14,9 @@ from meshctl.compose.local.teardown import remove_unused_services
 from meshctl.compose.model import balance
 from meshctl.compose.model.data import refusal
 from meshctl.compose.model.plan import Plan
-from meshctl.compose.model.project import inspect
+from meshctl.compose.model.project import Compose, inspect
 from meshctl.compose.model.survey import LIVE
+from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import note, warn
 
@@ -86,6 +88,20 @@ def _ports_of_service(config: Record) -> set[str]:
 
 def _ports_of_label(label: str) -> set[str]:
     return {f"port {port}/{protocol or 'tcp'}" for port, protocol in PUBLISHED.findall(label)}
+
+
+def run_stop_hooks(command: Compose, containers: list[Record]) -> None:
+    """Have Compose stop the containers whose services have pre_stop hooks, which `docker stop` would skip."""
+    services = {each["service"] for each in containers if each["state"] in LIVE}
+    configs: Record = {}
+    # A host that leaves the project is not told the hooks, and may no longer have usable files.
+    with contextlib.suppress(Failed, OSError):
+        configs = command._replace(profiles=("*",)).config("--no-consistency")["services"] if services else {}
+    for name in sorted(name for name in services if configs.get(name, {}).get("pre_stop")):
+        try:
+            command.run("stop", name)
+        except Failed:
+            warn(f"a pre_stop hook of {name} has failed; its container is removed anyway")
 
 
 def remove(client: Client, plan: Plan, containers: list[Record]) -> None:

@@ -154,6 +154,7 @@ class Rollout:
         return "it is not load-balanced yet" if is_missing else ""
 
     def _remove(self, containers: list[Record]) -> None:
+        retiring.run_stop_hooks(self.original._replace(name=self.plan.project.name), containers)
         retiring.remove(self.client, self.plan, containers)
         self._retiring = [each for each in self._retiring if each not in containers]
 

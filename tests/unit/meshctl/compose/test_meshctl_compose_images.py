@@ -124,8 +124,38 @@ def test_an_update_on_the_services_own_host_is_not_undone():
 def test_only_a_revision_decides_between_replicas_that_differ():
     given = {"b": OLD, "c": NEW, "running": {"b": OLD, "c": NEW}}
     assert chosen(BUILT, request=recording(OLD), **given) == "old old"
+    with pytest.raises(Failed, match="the replicas of api on b, c have different images"):
+        distribution(BUILT, **given).check_replicas({"b": OLD, "c": NEW})
     assert chosen(BUILT, **given) == "old new"
-    assert "b, c have different images" in warnings(BUILT, **given)
+    assert chosen(NAMED, a=NEW, build=True, **given) == "new new"
+    assert chosen(NAMED, pull="always", **given) == "new new"
+
+
+def test_different_services_and_architectures_may_have_different_images_of_one_name():
+    distribution(NAMED, hosts="b pi").check_replicas({"b": OLD, "pi": ARM})
+    project = Project("shop", Path(), {"api": NAMED, "job": NAMED}, {}, {}, frozenset())
+    (need,) = list_needs(project, {"a": ["api"], "b": ["job"]}, build=False, pull=None)
+    found = Distribution(need, "a", dict.fromkeys("ab", Inventory("x86_64", {}, [])), Request())
+    found.check_replicas({"a": OLD, "b": NEW})
+    assert "a, b have different images" in next(found.warnings({"a": OLD, "b": NEW}))
+
+
+def test_the_images_of_hooks_and_image_volumes_go_to_their_services_hosts():
+    db = {
+        "image": "postgres",
+        "pull_policy": "never",
+        "pre_start": [{"image": "tools"}, {"image": "postgres"}, {"image": "shop-api"}, {}],
+        "volumes": [{"type": "image", "source": "seed"}, {"type": "volume", "source": "rows"}],
+    }
+    project = Project("shop", Path(), {"db": db, "api": BUILT, "seed": BUILT}, {}, {}, frozenset())
+    needs = list_needs(project, {"a": ["api"], "b": ["db"]}, build=False, pull=None)
+    assert {each.image: (each.service, each.hosts, each.users) for each in needs} == {
+        "postgres": ("db", ["b"], {"db": ["b"]}),
+        "tools": ("db", ["b"], {}),
+        "shop-api": ("api", ["a", "b"], {"api": ["a"]}),
+        "shop-seed": ("seed", ["b"], {}),
+    }
+    assert not any(each.policy.may_pull for each in needs)
 
 
 def test_a_rollback_builds_nothing_and_needs_its_image():
