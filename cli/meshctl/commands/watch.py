@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from meshctl import terminal
+from meshctl import packages, terminal
 from meshctl.client import Client
 from meshctl.commands.endpoint import find_endpoint
 from meshctl.errors import Failed
@@ -49,7 +49,7 @@ def capture(invocation: Invocation, what: str, file: str | None, expression: tup
     device = _capture_device(invocation.client, what)
     program = shutil.which("tcpdump", path=f"{os.environ.get('PATH', os.defpath)}:{SBIN}")
     if program is None:
-        raise Failed("tcpdump is not installed", "apt install tcpdump")
+        raise Failed("tcpdump is not installed", packages.install_hint(packages.TCPDUMP))
     if device.startswith(TUNNELS):
         # Accelerated packets pass the VXLAN device only while this request, which tcpdump inherits, is open.
         with suppress(Failed):  # only root may make the request

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from meshctl import children
+from meshctl import children, packages
 from meshctl.errors import Failed
 from meshctl.lab import files
 from meshctl.lab.host import Host, wait_for
@@ -22,7 +22,11 @@ from meshctl.lab.host import Host, wait_for
 START_S = 120.0
 END_S = 30.0
 CGROUPS = Path("/sys/fs/cgroup")
-PACKAGES = {"dockerd": "docker.io", "busybox": "busybox-static", "systemd-socket-activate": "systemd"}
+PACKAGES = {
+    "dockerd": packages.DOCKER,
+    "busybox": packages.BUSYBOX,
+    "systemd-socket-activate": packages.SYSTEMD,
+}
 
 ENGINE = """
 cgroup=$1
@@ -49,12 +53,13 @@ meshd-docker-names.socket, and gives the helper the same priority as its unit do
 def check() -> None:
     """Raise Failed unless the programs that ``start`` needs are installed."""
     if missing := [program for program in PACKAGES if _find_program(program) is None]:
-        packages = " ".join(PACKAGES[program] for program in missing)
-        raise Failed(f"--docker needs {', '.join(missing)}; nothing was created", f"apt install {packages}")
+        hint = packages.install_hint(*(PACKAGES[program] for program in missing))
+        raise Failed(f"--docker needs {', '.join(missing)}; nothing was created", hint)
     # A dynamically linked ELF file names its loader near the start.
     if b"ld-linux" in Path(_find_program("busybox") or "").read_bytes()[:4096]:
         raise Failed(
-            "--docker needs a statically linked busybox; nothing was created", "apt install busybox-static"
+            "--docker needs a statically linked busybox; nothing was created",
+            packages.install_hint(packages.BUSYBOX),
         )
 
 

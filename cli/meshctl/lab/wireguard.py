@@ -5,6 +5,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from meshctl import packages
 from meshctl.errors import Failed
 from meshctl.lab.files import LAB_UID
 from meshctl.lab.host import START_S, Host, wait_for
@@ -46,7 +47,7 @@ def check() -> None:
     if not in_kernel() and not in_userspace():
         raise Failed(
             "hosts behind NAT need WireGuard, which this machine's kernel lacks; nothing was created",
-            "apt install wireguard-go, and check that /dev/net/tun exists",
+            f"{packages.install_hint(packages.WIREGUARD_GO)}, and check that /dev/net/tun exists",
         )
 
 

@@ -15,6 +15,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+from meshctl import packages
 from meshctl.errors import Failed, os_error_text
 from meshctl.namespaces.netns import Namespace
 
@@ -23,7 +24,6 @@ WAIT_S = 20.0  # time limit for a command, and for each step of wireguard-go
 # wireguard-go reads packets from the internet, so it keeps only these capabilities. It needs the last if
 # SOCKETS belongs to the daemon's user.
 KEPT = "-all,+net_admin,+net_bind_service,+dac_override"
-NO_WIREGUARD = "use a kernel that has WireGuard (modprobe wireguard), or run: apt install wireguard-go"
 
 
 def run_command(*command: str, text: str = "") -> None:
@@ -53,7 +53,9 @@ class Device:
             run_command("ip", "link", "add", self.name, *there, "type", "wireguard")
         except Failed as error:
             if (program := shutil.which("wireguard-go")) is None:
-                raise Failed(f"this host has no WireGuard ({error.what})", NO_WIREGUARD) from None
+                install = packages.install_hint(packages.WIREGUARD_GO)
+                hint = f"use a kernel that has WireGuard (modprobe wireguard), or {install}"
+                raise Failed(f"this host has no WireGuard ({error.what})", hint) from None
             self._process = subprocess.Popen(
                 ["setpriv", f"--bounding-set={KEPT}", program, "-f", self.name],
                 env={"LOG_LEVEL": "silent", "PATH": os.environ["PATH"]},

@@ -42,7 +42,9 @@ def load_libbpf() -> ctypes.CDLL:
     try:
         opened = ctypes.CDLL(LIBRARY, use_errno=True)
     except OSError:
-        raise Unsupported(f"{LIBRARY} is not installed", "install the package libbpf1") from None
+        raise Unsupported(
+            f"{LIBRARY} is not installed", "install the package libbpf1 (apt) or libbpf (dnf)"
+        ) from None
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(opened, name)
         function.restype = result
