@@ -22,6 +22,7 @@ from tests.real.rigs.bootedmesh import (
     ask,
     install,
     main_pid,
+    wait_alive,
     wait_in_sync,
     wait_ready,
 )
@@ -35,6 +36,7 @@ OTHER_PYTHON = "cp -L /usr/bin/python3 /usr/local/bin/python-site; PYTHON=python
 INSTALL_COMMANDS = manual.lines(
     manual.sections(manual.page("docs/start/install.md"))["By pip, or from a checkout"]
 )
+DELETE_PROGRAM = manual.example(manual.page("docs/start/install.md"), "rm -r /opt/meshd")
 
 
 @pytest.fixture(scope="module")
@@ -61,9 +63,7 @@ def host(wheels: Path, request: pytest.FixtureRequest) -> Iterator[BootedHost]:
     lan = BootedLan(1, ["python3-venv", *getattr(request, "param", ())], prepare)
     try:
         (only,) = lan.hosts
-        only.sh(f"mkdir {WHEELS}")
-        for wheel in wheels.iterdir():
-            only.put(wheel, WHEELS)
+        shutil.copytree(wheels, only.root / WHEELS.lstrip("/"))
         yield only
     finally:
         lan.remove()
@@ -213,8 +213,59 @@ def test_what_make_install_runs_brings_the_service_up_and_a_purge_leaves_nothing
     assert host.sh("ip -o link; ip nexthop; ip route show table all; nft list ruleset").count("meshd") == 0
     assert sorted(each["ifname"] for each in json.loads(host.sh("ip -j link"))) == ["eth0", "lo"]
     assert host.sh("getent passwd; getent group") == users
+    host.sh(DELETE_PROGRAM)
     left = host.sh("find /etc /usr /run /var /opt -xdev -name '*meshd*' -o -name meshctl").split()
-    of_pip = ("/opt/meshd", "/usr/local/bin/")
-    assert [path for path in left if not path.startswith((*of_pip, "/var/log/", "/usr/share/"))] == []
+    assert [path for path in left if not path.startswith(("/var/log/", "/usr/share/"))] == []
     container.process.kill()
     container.process.wait()
+
+
+RHEL_SUDOERS = """
+Defaults secure_path = /sbin:/bin:/usr/sbin:/usr/bin
+deploy ALL=(ALL) NOPASSWD: ALL
+"""
+PROJECT = {
+    "compose.yaml": "services: {web: {image: box, command: sleep 100000, init: true}}",
+    "placement.toml": 'default = "host1"\n[services]\nweb = ["host1", "host2"]\n[balance]\nweb = false\n',
+}
+
+
+def test_user_deploys_with_a_sudo_that_does_not_search_usr_local(wheels: Path, tmp_path: Path) -> None:
+    def as_user(host: BootedHost, script: str) -> str:
+        return host.run("runuser", "--login", "deploy", "--command", f"set -e; {script}").stdout
+
+    lan = BootedLan(2, ["python3-venv", "docker.io", "openssh-server", "sudo"], prepare, docker=28)
+    try:
+        first, second = lan.hosts
+        for host in lan.hosts:
+            shutil.copytree(wheels, host.root / WHEELS.lstrip("/"))
+            host.put(image(tmp_path), "/root/image.tar")
+            host.sh("docker import /root/image.tar box; useradd --create-home --password '*' deploy")
+            host.write("/etc/sudoers", RHEL_SUDOERS, 0o440)
+        install_wheel(first)
+        put_checkout(second, "/root/meshd")
+        second.sh(f"export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; cd /root/meshd; systemd/install")
+
+        token = json.loads(as_user(first, "sudo meshctl -o json init"))["token"]
+        as_user(second, f"sudo meshctl join {token}; sudo meshd --check")
+        wait_alive(first, 2)
+
+        first.write("/etc/hosts", f"{first.address} host1\n{second.address} host2\n")
+        key = as_user(first, "mkdir .ssh; ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; cat .ssh/*.pub")
+        second.write("/home/deploy/.ssh/authorized_keys", key)
+        for name, text in PROJECT.items():
+            first.write(f"/opt/shop/{name}", text)
+        as_user(first, "ssh-keyscan host2 >.ssh/known_hosts; cd /opt/shop; meshctl compose up --all")
+        for host in lan.hosts:
+            assert host.sh("docker ps --format '{{.Names}}'").startswith("shop-web")
+    finally:
+        lan.remove()
+
+
+def test_make_install_keeps_the_meshctl_of_a_package(host: BootedHost, packages: dict[str, Path]) -> None:
+    install(host, packages[VERSION])
+    put_checkout(host, "/root/meshd")
+    script = f"export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; cd /root/meshd; systemd/install 2>&1"
+    assert "was installed by a package" in host.sh(script, check=False)
+    host.sh(DELETE_PROGRAM)
+    assert "/usr/bin/meshctl" not in host.sh("dpkg --verify meshd")
