@@ -21,7 +21,7 @@ endif
 PREFIX ?= /opt/meshd
 export PREFIX
 
-# The architectures for `make deb` and `make release`.
+# The architectures for `make deb`, `make rpm` and `make release`.
 ARCHES ?= $(sort amd64 arm64 $(shell dpkg --print-architecture))
 
 PYTEST := $(BIN)/python -m pytest -q -p no:cacheprovider --progress
@@ -40,7 +40,7 @@ SOAK_PARTS := $(addprefix soak-,sim properties labs hour)
 SETUPS := $(addprefix setup-,$(notdir $(wildcard .ci/needs/*)))
 
 .PHONY: $(REAL_PARTS) $(SOAK_PARTS) $(SETUPS)
-.PHONY: help setup privileges demo quick test test-main test-platforms test-real check docs reference offered bpf format bench soak mutants deb release install clean
+.PHONY: help setup privileges demo quick test test-main test-platforms test-real check docs reference offered bpf format bench soak mutants deb rpm release install clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 28
@@ -141,6 +141,9 @@ mutants: setup-test  ## inject bugs and list those that no test catches; ARGS: s
 
 deb:  ## build dist/meshd_VERSION_ARCH.deb for amd64 and arm64, or for ARCHES=; it installs without a network
 	@for arch in $(ARCHES); do systemd/deb/build $$arch; done
+
+rpm: setup-rpm  ## build the Debian packages, and repack them as dist/meshd-VERSION-1.ARCH.rpm for x86_64 and aarch64
+	@for arch in $(ARCHES); do deb=$$(systemd/deb/build $$arch); systemd/rpm/build "$$deb"; done
 
 release: setup-release  ## build the last commit's packages, apt index, wheel, sources, manual and checksums in dist/meshd-VERSION
 	@systemd/release $(ARCHES)

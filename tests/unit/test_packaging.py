@@ -162,7 +162,8 @@ def test_the_daemon_runs_no_program_but_nft_and_its_own_helpers() -> None:
 
 
 def test_what_the_makefile_calls_is_there_and_executable() -> None:
-    for script in (".ci/setup", ".ci/run", "systemd/install", "systemd/release", "systemd/deb/build"):
+    builders = ("systemd/release", "systemd/deb/build", "systemd/rpm/build")
+    for script in (".ci/setup", ".ci/run", "systemd/install", *builders):
         assert (ROOT / script).stat().st_mode & 0o111
 
 

@@ -54,7 +54,7 @@ PLACES = {
     "00-meshd.link": f"{LIBRARY}/systemd/network/00-meshd.link",
     # This file goes into /etc, because NetworkManager does not read /usr/local.
     "meshd.NetworkManager.conf": "etc/NetworkManager/conf.d/meshd.conf",
-    # The Debian package owns meshd.conf in this directory.
+    # The packages own meshd.conf in this directory.
     "meshd.needrestart.conf": "etc/needrestart/conf.d/meshd-local.conf",
     "meshd.sysusers.conf": f"{LIBRARY}/sysusers.d/meshd.conf",
     "meshd.tmpfiles.conf": f"{LIBRARY}/tmpfiles.d/meshd.conf",  # noqa: S108 (not a temporary file)
@@ -119,16 +119,16 @@ def shipped_file(name: str) -> Path:
     return next((Path(__file__).parents[3] / "systemd").rglob(name))
 
 
-def refuse_if_deb_installed(root: Path, remedy: str) -> None:
-    """Raise Failed if the units were installed by the Debian package, because only dpkg may change those."""
+def refuse_if_packaged(root: Path, remedy: str) -> None:
+    """Raise Failed if the units were installed by a package, because only its manager may change those."""
     for place in PACKAGE_UNITS:
         if (root / place).exists():
             raise Failed(f"{root / place} was installed by a package; nothing was changed", remedy)
 
 
 def _check_installable(scripts: Path, root: Path) -> None:
-    """Raise Failed if the systemd unit could not run meshd, or if the Debian package is installed."""
-    refuse_if_deb_installed(root, "remove the package first, or use its meshctl")
+    """Raise Failed if the systemd unit could not run meshd, or if a package of meshd is installed."""
+    refuse_if_packaged(root, "remove the package first, or use its meshctl")
     program = scripts / "meshd"
     if not program.is_file():
         what = f"{program} does not exist; nothing was changed"

@@ -26,7 +26,9 @@ STATE = (
     "etc/cni/net.d/10-meshd.conflist",
     "etc/modules-load.d/meshd-kubernetes.conf",
     "usr/local/lib/netavark/meshd",
+    "usr/sbin/meshd-purge",  # left by an erased RPM
 )
+RPM_ONLY_FILE = "usr/lib/meshd/meshd-purge"
 
 
 @click.command()
@@ -48,7 +50,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     """
     here = root == Path("/")
     if purge or not any((root / place).exists() for place in install.PLACES.values()):
-        install.refuse_if_deb_installed(root, "apt remove meshd, or apt purge meshd")
+        install.refuse_if_packaged(root, _package_removal_hint(root))
     if here and purge:
         _confirm_purge(invocation, yes)
     name = name_if_member(invocation.client) if here and purge else ""
@@ -79,6 +81,12 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     kept = "nothing is left" if purge else "/etc/meshd, /var/lib/meshd and the user meshd are kept"
     document = {"removed": [str(path) for path in removed]}
     invocation.emit(document, lambda: [f"removed {len(removed)} files; {kept}"])
+
+
+def _package_removal_hint(root: Path) -> str:
+    if (root / RPM_ONLY_FILE).exists():
+        return "dnf remove --noautoremove meshd; to purge it, then run meshd-purge"
+    return "apt remove meshd, or apt purge meshd"
 
 
 def _count_endpoint_veths() -> int:
@@ -159,7 +167,7 @@ def _remove_paths(root: Path, places: Iterable[str]) -> list[Path]:
 
 
 def _run_script(command: list[str]) -> None:
-    """Run a script that the Debian package also uses, and pass on its warnings."""
+    """Run a script that the packages also use, and pass on its warnings."""
     for line in subprocess.run(command, capture_output=True, text=True, check=False).stderr.splitlines():
         warn(line.removeprefix("meshd: warning: "))
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -10,6 +11,7 @@ from importlib import metadata
 
 import pytest
 
+from tests.real.rigs import conda
 from tests.real.rigs.booted import ROOT, BootedLan, wait_for
 from tests.real.rigs.bootedmesh import (
     EARLIER,
@@ -39,6 +41,12 @@ INDEX_EARLIER_RELEASE = """
         -o APT::FTPArchive::Release::Date="$(date -uR -d 2020-01-01)" release . >../Release
     mv ../Release .
     sha256sum * >SHA256SUMS
+"""
+LOAD_EXTENSIONS = """
+import glob, importlib, os
+print(os.confstr("CS_GNU_LIBC_VERSION"))
+for path in glob.glob("**/*.abi3.so", recursive=True) + glob.glob("**/*.cpython-312-*.so", recursive=True):
+    print(importlib.import_module(path.split(".")[0].replace("/", ".")).__name__)
 """
 
 
@@ -140,10 +148,59 @@ def test_package_bundles_and_lists_the_libraries_that_the_tests_use(release, arc
 def test_second_build_for_one_architecture_in_another_folder_and_time_zone_is_identical(release, clone):
     again = make_release(clone, "umask 077; TZ=JST-9 LC_ALL=C COLUMNS=50 make release ARCHES=amd64")
     checksums = "grep -v -e Packages -e Release SHA256SUMS"
-    assert sh(checksums, again) == sh(f"{checksums} | grep -v arm64", release)
+    assert sh(checksums, again) == sh(f"{checksums} | grep -v -e arm64 -e aarch64", release)
     # The index differs only by the entry for arm64, and so by its own checksums.
     assert sh("cat Packages", again) == sh("sed '/^$/q' Packages", release)
     assert sh("grep -v Packages Release", again) == sh("grep -v Packages Release", release)
+
+
+def test_make_rpm_in_the_source_archive_builds_the_same_rpms(release, sources):
+    sh("umask 077; TZ=JST-9 unshare --uts sh -c 'hostname other; make rpm'", sources)
+    assert sh("sha256sum *.rpm", sources / "dist") == sh("grep rpm$ SHA256SUMS", release)
+
+
+@pytest.mark.parametrize(("architecture", "machine"), [("amd64", "x86_64"), ("arm64", "aarch64")])
+def test_rpm_has_the_files_of_the_debian_package(release, architecture, machine, tmp_path):
+    query = f"rpm --dbpath {tmp_path}/db --query --package {release}/*.{machine}.rpm --queryformat"
+    assert sh(f"{query} %{{ARCH}}", tmp_path) == machine
+    listed = sh(f"{query} '[%{{FILEDIGESTS}} %{{FILENAMES}}\\n]' | grep -v '^ '", tmp_path)
+    in_rpm = dict(line.split(maxsplit=1) for line in listed.splitlines())
+    sh(f"dpkg-deb --extract {release}/*_{architecture}.deb deb", tmp_path)
+    listed = sh("find . -type f -exec sha256sum {} +", tmp_path / "deb")
+    in_deb = dict(line.split(maxsplit=1) for line in listed.splitlines())
+
+    def only_in(one, other):
+        return {one[digest].rpartition("/")[2] for digest in one.keys() - other.keys()}
+
+    # The two commands name another Python. The Debian package also has a file "meshd" for lintian.
+    assert only_in(in_deb, in_rpm) == {"meshd", "meshctl", "hold-names"}
+    assert only_in(in_rpm, in_deb) - {"LICENSE"} == {
+        "meshd",
+        "meshctl",
+        "service.sh",
+        "cleanup.sh",
+        "meshd-purge",
+    }
+
+
+@pytest.mark.parametrize("architecture", ["amd64", "arm64"])
+def test_libraries_need_no_newer_glibc_than_rhel_9_has(release, architecture, tmp_path):
+    sh(f"dpkg-deb --extract {release}/*_{architecture}.deb .", tmp_path)
+    minors = sh("grep -rahoP --include='*.so*' 'GLIBC_2\\.\\K\\d+' usr/lib/meshd", tmp_path).split()
+    assert max(map(int, minors)) <= 34
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 machine")
+def test_libraries_load_with_python_3_12_on_glibc_2_34(release, tmp_path):
+    sh(f"dpkg-deb --extract {release}/*_amd64.deb .", tmp_path)
+    glibc = conda.install("glibc", "sysroot_linux-64=2.34") / "x86_64-conda-linux-gnu/sysroot/lib64"
+    python = conda.install("python", "python=3.12") / "bin/python3.12"
+    command = f"{glibc}/ld-linux-x86-64.so.2 --library-path {glibc} {python} -S -c '{LOAD_EXTENSIONS}'"
+    version, *loaded = sh(command, tmp_path / "usr/lib/meshd").splitlines()
+    assert version == "glibc 2.34"
+    assert {"_cffi_backend", "cryptography", "msgpack", "msgspec", "yaml"} <= {
+        name.split(".")[0] for name in loaded
+    }
 
 
 def test_unpinned_library_stops_the_build(sources):
