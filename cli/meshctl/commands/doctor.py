@@ -15,6 +15,7 @@ from meshctl.errors import EXIT_FAILED, Failed, os_error_text
 from meshctl.namespaces import evidence
 from meshctl.output import Invocation
 from meshctl.params import MEMBER
+from meshctl.setup import swarm
 from meshctl.table import abbreviate_names, format_value, table
 
 COMMANDS: dict[str, tuple[str, ...]] = {
@@ -42,6 +43,9 @@ def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
     invocation: Invocation = context.obj
     with evidence.devices_checked_if_unreachable():
         found = _client_for_scope(invocation, everywhere).get("doctor", host=host, all=int(everywhere))
+    if host is None:
+        failures = sum(each["state"] == "fail" for each in found)
+        found[failures:failures] = _swarm_findings(invocation.client, with_host=everywhere)
     invocation.emit(
         found,
         lambda: (
@@ -52,6 +56,19 @@ def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
     )
     if any(each["state"] == "fail" for each in found):
         context.exit(EXIT_FAILED)
+
+
+def _swarm_findings(client: Client, *, with_host: bool) -> list[dict[str, Any]]:
+    """Check this host for collisions with a Docker Swarm, which the daemon cannot see."""
+    try:
+        settings = {each["key"]: each["value"] for each in client.get("settings")}
+    except Failed:  # as with an invalid meshd.toml, which the daemon's checks report
+        return []
+    host = settings["host.name"] if with_host else ""
+    return [
+        {"check": "Swarm", "state": "warn", "detail": detail, "remedy": "", "host": host}
+        for detail in swarm.find_collisions(settings)
+    ]
 
 
 def _client_for_scope(invocation: Invocation, everywhere: bool) -> Client:

@@ -4,6 +4,7 @@ import json
 import re
 import socket
 import tomllib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,6 +27,7 @@ class ExistingConfig(NamedTuple):
     keys: tuple[str, ...]
     operator: str = ""  # the operator's public key in hex, or ""
     secret: str = ""  # the cluster's permanent secret in hex, or "" if it is derived from the ring key
+    settings: Mapping[str, Any] = {}  # all that meshd.toml sets, by keys such as "vxlan.port"
 
     @property
     def first(self) -> bool:
@@ -83,7 +85,9 @@ def read_existing(directory: Path, state_dir: str) -> ExistingConfig | None:
         told = directory / "cluster.toml"
         cluster = tomllib.loads(_read_config_text(told)) if told.exists() else {}
         further = cluster.get("operator", ""), cluster.get("secret", "")
-        found = ExistingConfig(path, host, gossip, tuple(pools.get("v6", ())), keys, *further)
+        tables = [(name, table) for name, table in document.items() if isinstance(table, dict)]
+        settings = {f"{name}.{key}": value for name, table in tables for key, value in table.items()}
+        found = ExistingConfig(path, host, gossip, tuple(pools.get("v6", ())), keys, *further, settings)
         return found if keys else None
     except (OSError, ValueError, TypeError):
         return None

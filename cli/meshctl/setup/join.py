@@ -18,7 +18,7 @@ from meshctl.output import Invocation
 from meshctl.params import FOLDER, HOST, IP, PORT
 from meshctl.progress import progress
 from meshctl.report import note, warn
-from meshctl.setup import systemd
+from meshctl.setup import swarm, systemd
 from meshctl.setup.existing_config import ExistingConfig, read_existing
 from meshctl.setup.files import (
     GOSSIP_PORT,
@@ -101,6 +101,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
             f"--port: {port} is the VXLAN port, which carries overlay traffic", "meshctl init --help"
         )
     existing, code = read_existing(config_dir, STATE_DIR), ""
+    _warn_of_swarm(existing)
     if existing is not None and existing.first:
         existing.check(**own, port=port)
         started = start(config_dir)
@@ -164,6 +165,7 @@ def join(
         raise WrongUsage(what, "meshctl join --help")
     given = decode(" ".join(token)) if token and token != ("-",) else read(token_file or sys.stdin)
     existing = read_existing(config_dir, STATE_DIR)
+    _warn_of_swarm(existing)
     resolved = given._replace(seeds=resolved_seeds(given))
     changed = False
     if existing is not None and (given.key in existing.keys or existing.same_cluster(given)):
@@ -286,6 +288,10 @@ def _check_state_directory(directory: Path, key: str) -> None:
                 f"{STATE_DIR} holds the state of this host's previous cluster; nothing was changed",
                 f"to start over: systemctl stop meshd; rm -rf {STATE_DIR} {BOOT_COPY}",
             )
+
+
+def _warn_of_swarm(existing: ExistingConfig | None) -> None:
+    warn(*swarm.find_collisions(existing.settings if existing else {}))
 
 
 def _warn_of_loopback(bind: str) -> None:
