@@ -158,7 +158,18 @@ OVERLAPS = (
     ),
     Overlap("Cilium", ResourceKind.MARK_BITS, 0xBF80_1000, _SHARED_BITS + "Use separate hosts"),
     Overlap("Calico", ResourceKind.PORT, 4789, _SHARED_PORT),
-    Overlap("Swarm", ResourceKind.PORT, 4789, _SHARED_PORT),
-    Overlap("Swarm", ResourceKind.ADDRESS, "10.128.0.0/9", _SHARED_POOL),
+    Overlap(
+        "Swarm",
+        ResourceKind.PORT,
+        4789,
+        "Both work [side by side](../start/swarm.md#run-meshd-beside-the-swarm), but two overlays cannot share "
+        "a VNI. Avoid `--vni`, or set another `[vxlan] port`",
+    ),
+    Overlap(
+        "Swarm",
+        ResourceKind.ADDRESS,
+        "10.128.0.0/9",
+        "A container cannot join two networks whose subnets overlap. Set another `[pools] v4`",
+    ),
     Overlap("flannel", ResourceKind.ADDRESS, "10.244.0.0/16", _SHARED_POOL),
 )
