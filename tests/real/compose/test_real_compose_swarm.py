@@ -105,6 +105,16 @@ def test_the_guides_replacements_for_the_routing_mesh_and_the_stacks_names_work(
     assert "Welcome" in first.sh("docker exec shop-web-1 wget -qO- http://shop_api:8000/")
 
 
+def test_up_starts_no_second_database_on_the_volume_of_a_running_stack(shop):
+    shop.follow(GUIDE[BESIDE] + GUIDE[PREPARE])
+    with shop.serving():
+        early = shop.shell("host1", DRY_RUN.removesuffix(" --dry-run"))
+        assert early.returncode == 1
+        assert "still uses the volume db" in early.stdout
+        assert not any(host.sh("docker ps -aq -f label=com.docker.compose.project") for host in shop.hosts)
+    shop.follow(GUIDE[SWITCH], downtime=True)
+
+
 def test_a_managers_warnings_follow_the_swarms_own_port_and_pool(shop):
     first, _ = shop.hosts
     first.sh("docker swarm leave --force; apt install -y /root/meshd.deb")

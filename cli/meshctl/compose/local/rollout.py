@@ -80,6 +80,7 @@ class Rollout:
     def prepare(self, remembered: Record) -> None:
         """Record the data, create the networks and write the generated files. Raises Failed."""
         plan = self.plan
+        takeover.check_swarm_released_data(plan)
         labels = plan_load_balancing(self.client, plan)
         for name, config in plan.project.services.items():
             if label := labels[name].label if name in labels else config.get("labels", {}).get(balance.LABEL):

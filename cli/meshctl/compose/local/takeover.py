@@ -4,7 +4,7 @@ from meshctl import dockercli
 from meshctl.client import Client
 from meshctl.compose.files import override
 from meshctl.compose.local.waiting import ELSEWHERE, Waiter
-from meshctl.compose.model import networks, survey
+from meshctl.compose.model import data, networks, survey
 from meshctl.compose.model.networks import Network
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
@@ -14,6 +14,23 @@ from meshctl.listing import Record
 from meshctl.report import note
 
 ROUTES_S = 45.0  # a host publishes a change of its routes within half a minute
+
+
+def check_swarm_released_data(plan: Plan) -> None:
+    """Raise Failed if a Swarm task on this host still mounts a database that a service is about to use.
+
+    This is not among the plan's checks, so that --dry-run works while the stack runs.
+    """
+    for store in plan.stores:
+        if not (store.is_at(data.DATABASE_PATH) and store.users.intersection(plan.starting())):
+            continue
+        source = store.path if store.kind == "folder" else store.source
+        filters = ("--filter=label=com.docker.swarm.task", f"--filter=volume={source}")
+        if tasks := dockercli.run_for_output(None, "ps", "--format={{.Names}}", *filters).split():
+            raise Failed(
+                f"Swarm's {format_names(tasks)} still uses the {store}; no container was started",
+                "run docker stack rm STACK on a manager, and repeat this command once that task has stopped",
+            )
 
 
 def set_up_networks(client: Client, original: Compose, plan: Plan, timeout: float) -> set[str]:
