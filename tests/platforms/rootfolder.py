@@ -14,13 +14,18 @@ MIRROR_SETTINGS = ("Acquire::http", "Acquire::https", "Acquire::Check-Valid-Unti
 """The apt settings that a root folder takes over with this machine's mirror, which may be a dated snapshot."""
 
 
+def mirror_options() -> list[str]:
+    """Return the options that give mmdebstrap this machine's MIRROR_SETTINGS."""
+    settings = call("apt-config", "dump", "--no-empty", *MIRROR_SETTINGS).splitlines()
+    return [f"--aptopt={line}" for line in settings]
+
+
 def bootstrap(folder: Path, release: str, sources: Sequence[str], packages: Sequence[str] = ()) -> None:
     """Install apt and ``packages`` into a folder. ``sources`` are lines of sources.list."""
-    settings = call("apt-config", "dump", "--no-empty", *MIRROR_SETTINGS).splitlines()
     call(
         "unshare", "--mount", "--propagation", "private",  # an interrupted build leaves no mounts behind
         "mmdebstrap", "--variant=apt", f"--include={','.join(['mount', *packages])}",  # enter-root needs mount
-        *(f"--aptopt={line}" for line in settings),
+        *mirror_options(),
         "--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/locale/*",
         "--skip=cleanup/apt/lists", release, folder, *sources,
     )  # fmt: skip

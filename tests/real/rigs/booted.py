@@ -23,6 +23,7 @@ from meshctl.lab import wires
 from meshctl.lab.homes import Home, home_of
 from meshctl.lab.homes import make as make_home
 from tests.platforms.common import CACHE, cached, call
+from tests.platforms.rootfolder import mirror_options
 from tests.support import dockers
 from tests.support.crashes import daemons
 
@@ -115,7 +116,8 @@ def base(*more: str, release: str = "bookworm") -> Path:
 def _mmdebstrap(release: str, folder: Path, *options: str) -> None:
     own_mounts = ("unshare", "--mount", "--propagation", "private")  # an interrupted build leaves none behind
     with tempfile.TemporaryDirectory() as scratch:
-        call(*own_mounts, "mmdebstrap", *options, release, folder, *_sources(release, Path(scratch)))
+        sources = _sources(release, Path(scratch))
+        call(*own_mounts, "mmdebstrap", *mirror_options(), *options, release, folder, *sources)
     folder.chmod(0o755)
 
 
