@@ -17,8 +17,10 @@ from meshd.system.kernel.firewall import checker, foreign, legacy
 
 DROPS_OUTBOUND = "the chain drops containers' outbound traffic"
 OWNED = f"{DROPS_OUTBOUND}, and only the program that owns its table can edit it"
+LASTING_FIX = "(for a fix that survives a reboot, see docs/operation/firewalls.md#iptables-legacy)"
 LEGACY = (
-    "that chain drops traffic forwarded for meshd's networks, and meshd does not modify tables of that type"
+    "that chain drops traffic forwarded for meshd's networks, and meshd does not modify tables of that type "
+    f"{LASTING_FIX}"
 )
 DROPS_QUERIES = "drops containers' DNS queries to this host"
 
@@ -61,7 +63,7 @@ def dns_blocking_chains(
         remedy = remedies.insert_legacy_rule(
             chain, remedies.SuggestedAcceptRule(f"{BRIDGE}*", destination=server)
         )
-        found[chain] = KernelError(f"{program} {DROPS_QUERIES}", remedy=remedy)
+        found[chain] = KernelError(f"{program} {DROPS_QUERIES} {LASTING_FIX}", remedy=remedy)
     senders = foreign.bridges_and_uplinks()[0] if firewalls.on("input") else []
     by_chain: dict[ForeignChain, dict[str, checker.TrafficBlockingChain]] = {}
     for blocker in checker.find_blocking_chains(firewalls, _dns_query_traffic(senders)):
