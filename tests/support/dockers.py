@@ -6,6 +6,7 @@ Debian testing keeps no old packages, so 28 stands for the version that it has n
 
 No package source has the engine of Docker 29, so version 29 is a stand-in: the engine of 28 with the containerd
 image store, which is 29's default, together with the client 29, Compose 5 and buildx. It runs only on lab hosts.
+With MESHD_DOCKER_FIREWALL=nftables, the stand-in also imitates 29's optional nftables backend.
 """
 
 import hashlib
@@ -40,6 +41,27 @@ PROGRAMS = (
     "ctr",
 )
 PLUGINS = "usr/libexec/docker/cli-plugins"
+ON_HOST_WITH_NFTABLES = """
+case $0 in /usr/sbin/*|/sbin/*) ;; *) echo "$0 changes the firewall: install it on a lab host" >&2; exit 1; esac
+sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
+for family in ip ip6; do nft -f - <<END
+add table $family docker-bridges
+delete table $family docker-bridges
+table $family docker-bridges {
+  chain to-bridge { ct state established,related accept; iifname {docker0, "br-*"} accept; drop; }
+  chain from-bridge { accept; }
+  map to-bridges { type ifname : verdict; flags interval; elements = {docker0 : jump to-bridge, "br-*" : jump to-bridge}; }
+  map from-bridges { type ifname : verdict; flags interval; elements = {docker0 : jump from-bridge, "br-*" : jump from-bridge}; }
+  chain filter-FORWARD { type filter hook forward priority filter; oifname vmap @to-bridges; iifname vmap @from-bridges; }
+  chain nat-POSTROUTING { type nat hook postrouting priority srcnat; iifname {docker0, "br-*"} oifname != {docker0, "br-*"} masquerade; }
+}
+END
+done
+"""
+"""Shell commands that prepare a host like one with the nftables backend, whose operator must turn forwarding on.
+
+Like the backend's tables, these accept by default and drop new connections to Docker's bridges. Unlike them, they
+do not isolate the bridges from each other, and leave Docker's own published ports to docker-proxy."""
 
 
 @cache
@@ -59,6 +81,14 @@ def default() -> int:
     return int(os.environ.get("MESHD_DOCKER") or installed())
 
 
+def imitates_nftables() -> bool:
+    """Return whether the stand-in for Docker 29 imitates the nftables backend."""
+    backend = os.environ.get("MESHD_DOCKER_FIREWALL") or "iptables"
+    if backend not in ("iptables", "nftables") or (backend == "nftables" and default() != STAND_IN):
+        raise ValueError(f"MESHD_DOCKER_FIREWALL must be iptables, or nftables with MESHD_DOCKER={STAND_IN}")
+    return backend == "nftables"
+
+
 def unpacked(version: int) -> Path:
     """Return a folder with the files of the packages of Docker 26 or 28."""
     assert version != STAND_IN, f"the stand-in for Docker {STAND_IN} runs only on lab hosts"
@@ -76,8 +106,9 @@ def runc_prefix(version: int) -> Path | None:
 @cache
 def programs(version: int) -> dict[str, Path]:
     """Return the paths of a version's programs by name. The first call for a version may download it."""
+    nftables = imitates_nftables()
     if version == STAND_IN:
-        return _stand_in_programs()
+        return _stand_in_programs(nftables=nftables)
     if version == installed():
         root = Path("/")
     elif version in RELEASES and version > installed():
@@ -97,10 +128,10 @@ def _conda_compose(version: str) -> Path:
     return conda.install("compose", f"docker-compose={version}") / "bin/docker-compose"
 
 
-def _stand_in_programs() -> dict[str, Path]:
+def _stand_in_programs(*, nftables: bool) -> dict[str, Path]:
     found = programs(max(RELEASES))
     return found | {
-        "dockerd": _wrapped(found["dockerd"], "--feature=containerd-snapshotter"),
+        "dockerd": _stand_in_dockerd(found["dockerd"], nftables=nftables),
         "docker": conda.install("docker-cli", "docker-cli=29.5") / "bin/docker",
         "docker-compose": _conda_compose(os.environ.get("MESHD_COMPOSE") or "5.5"),
         # Compose refuses conda-forge's buildx, which has no version number.
@@ -108,9 +139,15 @@ def _stand_in_programs() -> dict[str, Path]:
     }
 
 
-def _wrapped(dockerd: Path, *flags: str) -> Path:
-    """Return a script that runs ``dockerd`` with more flags, so that they apply however a test starts it."""
-    script = f'#!/bin/sh -e\nexec {shlex.join([str(dockerd), *flags])} "$@"\n'
+def _stand_in_dockerd(dockerd: Path, *, nftables: bool) -> Path:
+    """Return a script that runs ``dockerd`` with the stand-in's settings, however a test starts it."""
+    lines = ["#!/bin/sh -e"]
+    command = [str(dockerd), "--feature=containerd-snapshotter"]
+    if nftables:
+        # With this variable, 28 writes nftables rules only in containers, for their DNS queries.
+        lines += ["export DOCKER_FIREWALL_BACKEND=nftables", ON_HOST_WITH_NFTABLES]
+        command += ["--iptables=false", "--ip6tables=false", "--ip-forward=false"]
+    script = "\n".join([*lines, f'exec {shlex.join(command)} "$@"\n'])
 
     def build(folder: Path) -> None:
         (folder / "dockerd").write_text(script)

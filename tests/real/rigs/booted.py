@@ -144,6 +144,7 @@ class BootedHost:
         self._process: subprocess.Popen[bytes] | None = None
         self._init = 0
         self._shared: list[Path] = []
+        self._nspawn_settings = {"SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network"}
         upper, work = scratch / self.name / "upper", scratch / self.name / "work"
         for folder in (self.root, upper, work):
             folder.mkdir(parents=True)
@@ -186,7 +187,7 @@ class BootedHost:
             self._process = subprocess.Popen(
                 ["unshare", "--mount", "--propagation", "private", "bash", "-euc", ENTER, "bash", self.machine, *command],
                 stdin=subprocess.DEVNULL, stdout=console, stderr=console,
-                env={**os.environ, "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network"},
+                env=os.environ | self._nspawn_settings,
             )  # fmt: skip
         wait_for("the container's init", lambda: self._find_init(), BOOT_S)
         wait_for(
@@ -256,6 +257,10 @@ class BootedHost:
         self._shared.append(prefix)
         (self.root / "usr/local/sbin/runc").symlink_to(prefix / "bin/runc")
 
+    def use_cgroup_v2(self) -> None:
+        """Before the first boot, ask for cgroup v2 even if this machine also has v1, which systemd 258 refuses."""
+        self._nspawn_settings["SYSTEMD_NSPAWN_UNIFIED_HIERARCHY"] = "1"
+
     def power_off(self) -> None:
         """Shut down in order, as ``poweroff`` does."""
         self._stop(POWER_OFF)
@@ -310,6 +315,7 @@ class BootedLan:
     """``count`` booted hosts on one LAN, with the packages ``more``. ``prepare``: what is done to each before it boots.
 
     If ``more`` has docker.io, the hosts run the version ``docker``, by default that of MESHD_DOCKER, with its own units.
+    Hosts of another ``release`` than Debian 12 run that release's own Docker.
     The hosts of ``homes`` are behind NAT instead, and must keep their network namespaces.
     """
 
@@ -320,13 +326,15 @@ class BootedLan:
         prepare: Callable[[BootedHost], None] = lambda host: None,
         docker: int | None = None,
         homes: Sequence[Home] = (),
+        release: str = "bookworm",
     ) -> None:
         self.id = wires.new_id()
         self.scratch = Path(tempfile.mkdtemp(prefix=f"{self.id}-"))
         self.hosts: list[BootedHost] = []
         try:
-            layers, runc = [base(*more)], None
-            if "docker.io" in more and (version := docker or dockers.default()) != dockers.VERSIONS[0]:
+            layers, runc = [base(*more, release=release)], None
+            version = docker or dockers.default()
+            if "docker.io" in more and release == "bookworm" and version != dockers.VERSIONS[0]:
                 layers.insert(0, dockers.unpacked(version))
                 runc = dockers.runc_prefix(version)
             wires.make_lan(self.id, 0)
