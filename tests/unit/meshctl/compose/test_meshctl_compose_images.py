@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from meshctl.compose.deploy import imagestore
 from meshctl.compose.deploy.imageplan import Distribution, Image, Inventory, Request, list_needs
 from meshctl.compose.model.project import Project
 from meshctl.errors import Failed
@@ -156,6 +157,13 @@ def test_the_images_of_hooks_and_image_volumes_go_to_their_services_hosts():
         "shop-seed": ("seed", ["b"], {}),
     }
     assert not any(each.policy.may_pull for each in needs)
+
+
+@pytest.mark.parametrize(("sources", "is_local"), [("Build", True), ("Pull", False), ("Build Pull", False)])
+def test_docker_29_says_whether_an_image_was_pulled(sources, is_local):
+    found = {"RepoDigests": ["api@sha256:1"], "Descriptor": {"digest": "sha256:1"}}
+    found["Identity"] = {each: [{}] for each in sources.split()}
+    assert imagestore._is_local(found) == is_local
 
 
 def test_a_rollback_builds_nothing_and_needs_its_image():

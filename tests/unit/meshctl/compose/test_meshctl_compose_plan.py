@@ -103,6 +103,25 @@ def make(services, hosts, *, me="host2", per_host=(), copied=(), abandoned=(), d
     )
 
 
+@pytest.mark.parametrize(
+    ("config", "too_old", "enough"),
+    [
+        ({"healthcheck": {"start_interval": "1s"}}, "1.43", "1.44"),
+        ({"volumes": [mounting("rows")["volumes"][0] | {"volume": {"subpath": "a"}}]}, "1.44", "1.45"),
+        ({"volumes": [{"type": "image", "source": "seed", "target": "/seed"}]}, "1.47", "1.48"),
+    ],
+)
+def test_a_key_is_refused_if_this_hosts_engine_lacks_it(monkeypatch, config, too_old, enough):
+    def plan_on(api, host):
+        monkeypatch.setattr(dockercli, "run_for_output", lambda _, verb, *rest: api * (verb == "version"))
+        return make({"a": config}, {"a": host})
+
+    with pytest.raises(Failed, match="which needs Docker"):
+        plan_on(too_old, "host2")
+    assert "a" in plan_on(enough, "host2").starting()
+    assert not plan_on(too_old, "host3").starting()
+
+
 def advised(error):
     """Return the [services] table in a refusal's hint."""
     assert "works" in error.hint

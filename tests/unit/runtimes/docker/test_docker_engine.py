@@ -181,6 +181,33 @@ async def test_only_a_containers_own_labels_for_meshd_are_passed_on(
     assert await followed() == [[], [facts]]
 
 
+@pytest.mark.parametrize(
+    ("service", "aliases", "sources", "is_hook"),
+    [
+        ("web", ["web"], ["c2"], True),
+        ("web", [], ["c2"], False),
+        ("web", ["web"], [], False),
+        ("web", ["web"], ["gone"], False),
+        ("backup", ["backup"], ["c2"], False),
+    ],
+)
+async def test_only_a_hook_gets_the_labels_of_the_container_that_it_prepares(
+    canned, monkeypatch, service, aliases, sources, is_hook
+):
+    own = {compose.SERVICE: "web", compose.ONE_OFF: "False", "meshd.label.app": "web"}
+    described(canned, monkeypatch, labels=own, image={})
+    canned.answers["/containers/c2/json"] = canned.answers["/containers/c1/json"]
+    hook = {
+        "Name": "/hook",
+        "Config": {"Labels": {compose.SERVICE: service}},
+        "HostConfig": {"VolumesFrom": sources},
+        "NetworkSettings": {"Networks": {"blue": {"EndpointID": "e1", "Aliases": aliases}}},
+    }
+    canned.answers["/containers/c1/json"] = OK + json.dumps(hook).encode()
+    _, (facts,) = await followed()
+    assert facts.labels == (own | {compose.ONE_OFF: "True"} if is_hook else {})
+
+
 async def test_labelled_containers_are_reported_while_stopped_and_when_created_or_removed(
     canned, monkeypatch
 ):
