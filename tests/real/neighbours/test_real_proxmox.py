@@ -36,7 +36,7 @@ ExecStart=sh -ec 'for tool in iptables ip6tables; do \\
 """
 """Selects iptables-legacy at each boot, turns br_netfilter on, and closes the host except on its uplink."""
 SERVE = "--restart always --stop-timeout 0 box sh -c 'echo page >/tmp/index.html; exec httpd -f -h /tmp'"
-UNPUBLISHED = "172.30.0.9"  # a container on one of Docker's own networks
+UNPUBLISHED = {"later": "172.30.0.9", "gw": "172.29.0.9"}  # containers on Docker's own networks
 
 
 def prepare(host):
@@ -95,9 +95,10 @@ def check_that_all_is_well(proxmox, other):
     wait_for("the alarms to end", lambda: not warnings(proxmox), NOTICED_S)
     wait_in_sync(proxmox)
     assert "-P FORWARD DROP" in proxmox.sh("iptables-legacy -S FORWARD")
-    wait_for("Docker's own container", lambda: fetches(proxmox, UNPUBLISHED), NOTICED_S)
-    with promise("Docker's unpublished ports stay closed"):
-        assert not fetches(proxmox, UNPUBLISHED, "on-host1")
+    for address in UNPUBLISHED.values():
+        wait_for("Docker's own container", partial(fetches, proxmox, address), NOTICED_S)
+        with promise("Docker's unpublished ports stay closed"):
+            assert not fetches(proxmox, address, "on-host1")
 
 
 def test_the_manuals_unit_opens_meshds_paths_also_after_a_restart_of_docker_and_a_reboot(hosts):
@@ -112,10 +113,14 @@ def test_the_manuals_unit_opens_meshds_paths_also_after_a_restart_of_docker_and_
     for line in REMEDY:
         proxmox.sh(line)
     proxmox.sh("docker network create --subnet 172.30.0.0/24 later")
-    proxmox.sh(f"docker run -d --network later --ip {UNPUBLISHED} {SERVE}")
+    proxmox.sh(
+        "docker network create --subnet 172.29.0.0/24 -o com.docker.network.bridge.name=docker_gwbridge gw"
+    )
+    for network, address in UNPUBLISHED.items():
+        proxmox.sh(f"docker run -d --network {network} --ip {address} {SERVE}")
     check_that_all_is_well(proxmox, other)
 
-    proxmox.sh("systemctl restart docker")
+    proxmox.sh("systemctl restart docker iptables-meshd")
     check_that_all_is_well(proxmox, other)
 
     proxmox.power_off()

@@ -117,7 +117,7 @@ RECIPES = {
     "postgres:17": Recipe(
         ['ENTRYPOINT ["docker-entrypoint.sh"]', 'CMD ["postgres"]', f"ENV PGDATA={DATA}", "STOPSIGNAL SIGINT"],
         [
-            *(f"{POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql", "pg_basebackup", "pg_dump", "pg_isready")),
+            *(f"{POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql", "pg_basebackup", "pg_dump", "pg_dumpall", "pg_isready")),
             *(f"{POSTGRES}/lib/{name}.so" for name in ("plpgsql", "dict_snowball", "libpqwalreceiver")),
             "/usr/share/postgresql/17",
             "/usr/share/zoneinfo/Etc",
