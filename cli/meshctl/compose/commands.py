@@ -208,7 +208,8 @@ def rollback(
     """Go back to the last good revision, on all hosts.
 
     It deploys that revision's files, variables and images as a new revision, and removes the services that
-    were added since. It runs no job and never touches data. Repeat it to go further back, or name a revision.
+    were added since. It restores no data and runs no job, but Compose runs the services' hooks. Repeat it to
+    go further back, or name a revision.
     """
     options = _up_options(flags | {"all_hosts": True, "remove_orphans": True, "skip_jobs": True})
     with hosts.start(ctx.obj.socket) as group:

@@ -46,3 +46,31 @@ def test_a_move_is_refused_but_a_new_service_and_an_update_only_get_a_warning(fo
     assert "a firewall drops the traffic of other" in origin(f"{ALL} --recreate other")
     place([origin], other="host2", web="host2")
     assert "a firewall on host2 would cut off web" in origin.refuses(ALL)
+
+
+def test_a_service_that_keeps_crashing_can_be_rolled_back(folders, blocked):
+    place([blocked], web="host2")
+    for command, run in ((WEB["command"], blocked), ("false", blocked.refuses)):
+        web = WEB | {"command": command, "restart": "always"}
+        write([blocked], "compose.yaml", json.dumps({"services": {"web": web}}))
+        run(ALL)
+    assert "Restarting" in blocked("docker ps")
+    blocked("meshctl compose rollback")
+    assert "httpd" in blocked("docker ps")
+
+
+def test_a_firewall_for_ipv6_counts_only_for_networks_with_ipv6(folders):
+    origin = folders[0]
+    project = {"services": {"web": WEB}}
+    write([origin], "compose.yaml", json.dumps(project))
+    place([origin])
+    origin("docker compose up -d; ip6tables-legacy -P FORWARD DROP")
+    try:
+        write(
+            [origin], "compose.yaml", json.dumps(project | {"networks": {"default": {"enable_ipv6": True}}})
+        )
+        assert "ip6tables-legacy" in origin.refuses(ALL)
+        write([origin], "compose.yaml", json.dumps(project))
+        assert "firewall" not in origin(ALL)
+    finally:
+        origin("ip6tables-legacy -P FORWARD ACCEPT")

@@ -105,7 +105,7 @@ def test_a_hook_has_its_services_rights_but_is_no_backend(folders, image):
 
     def is_refused(options):
         return second.run(
-            f"docker run --rm --network {network} {options} timeout 2 wget -qO- db/page"
+            f"docker run --rm --init --network {network} {options} timeout 2 wget -qO- db/page"
         ).returncode
 
     wait_for("the isolation applies", 30, lambda: is_refused("busybox"))

@@ -30,6 +30,7 @@ services:
 secrets: {token: {environment: TOKEN}}
 configs: {motto: {content: "version $VERSION"}}
 """
+IMAGE_VOLUME = "{type: image, source: busybox, target: /seed}"
 DB = "services: {db: {image: busybox, init: true, command: httpd -f, volumes: ['db:/data']}}\nvolumes: {db: }"
 
 
@@ -61,4 +62,12 @@ def test_a_project_is_deployed_and_updated(folders, release):
     for each in (origin, second):
         assert each(f"docker exec {each.project}-web-1 sh -c '{show}'") == "live 2 secret2 version 2"
     assert deploy(2) == updated
+
+    write([origin], "parts/db.yaml", DB.replace("'db:/data'", f"'db:/data', {IMAGE_VOLUME}"))
+    if release < "2.35":
+        assert "needs Compose 2.35" in origin.refuses(f"VERSION=2 TOKEN=secret2 {ALL}")
+        assert second.containers() == updated[1]
+    else:
+        deploy(2)
+        second.inside("db", "test -e /seed/bin/busybox")
     origin("VERSION=2 TOKEN=secret2 meshctl compose down --all")

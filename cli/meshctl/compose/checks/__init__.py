@@ -1,5 +1,6 @@
 """Makes a host's plan for `up`, and refuses one that would do harm. Nothing here changes a host.
 
-checks.py is the entry point. servicekeys.py finds settings that cannot work, and ties.py services that must
-stay together. datachecks.py, mountchanges.py, unrecorded.py and renames.py protect their data.
+checks.py is the entry point. servicekeys.py and firewalls.py find what cannot work on this host, and ties.py
+the services that must stay together. datachecks.py, mountchanges.py, unrecorded.py and renames.py
+protect their data.
 """

@@ -4,7 +4,15 @@ from collections.abc import Set
 
 from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose.checks import datachecks, differences, mountchanges, servicekeys, ties, unrecorded
+from meshctl.compose.checks import (
+    datachecks,
+    differences,
+    firewalls,
+    mountchanges,
+    servicekeys,
+    ties,
+    unrecorded,
+)
 from meshctl.compose.local import retiring
 from meshctl.compose.model import data, networks, survey
 from meshctl.compose.model.paths import exists
@@ -101,7 +109,7 @@ def make_plan(
     datachecks.check_data(plan)
     unrecorded.check_unrecorded_data(client, plan)
     servicekeys.check(plan)
-    _check_firewall(plan)
+    firewalls.check(plan)
     _check_docker_accepts_plan(plan)
     _check_secret_files(plan)
     retiring.check_orphans(plan)
@@ -115,21 +123,6 @@ def _network_driver(network: Record) -> str | None:
         if network.get("external")
         else network.get("driver")
     )
-
-
-def _check_firewall(plan: Plan) -> None:
-    """Raise Failed if a running service would move behind a firewall that drops its traffic. Else warn."""
-    before = plan.before
-    if not (problems := before.hosts[plan.me].get("firewall")):
-        return
-    connected = {name for name in plan.starting() if plan.networks_of(name)}
-    running = {name for host in before.hosts for name in before.running(host)}
-    settled = {each["service"] for each in before.containers(plan.me) if each["meshd"]}
-    if moving := connected & running - settled:
-        what = f"a firewall on {plan.me} would cut off {format_names(moving)} on a cluster network"
-        raise data.refusal(what, *problems)
-    if connected:
-        warn(*(f"a firewall drops the traffic of {format_names(connected)}: {each}" for each in problems))
 
 
 def _check_docker_accepts_plan(plan: Plan) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from meshctl import dockercli
 from meshctl.compose.model.data import refusal
 from meshctl.compose.model.plan import Plan
+from meshctl.compose.model.project import compose_is_older
 from meshctl.listing import Record
 
 # The keys that meshd's driver takes in the driver_opts of a service's network, and the prefixes of others.
@@ -26,6 +27,9 @@ def check(plan: Plan) -> None:
         if config.get("models") and "model" not in _client_plugins():
             hint = "install Docker's package docker-model-plugin"
             raise refusal(f"{name} uses a model, but this host lacks Docker Model Runner", hint)
+        if project.mounted_images(name) and compose_is_older((2, 35)):  # it accepts the file all the same
+            hint = "upgrade Compose on this host, or place the service on another"
+            raise refusal(f"{name} has an image volume, which needs Compose 2.35 or later", hint)
         for key in sorted(plan.networks.keys() & config.get("networks", ())):
             for setting in _unsupported_settings(config["networks"][key] or {}):
                 raise refusal(

@@ -12,6 +12,7 @@ from meshctl.errors import Failed
 from meshctl.listing import Record
 
 UNCHANGED = "no container was changed"
+RESTORE = "restore the former files and image yourself, and run meshctl compose up --all"
 
 
 class Image(NamedTuple):
@@ -224,9 +225,8 @@ class Distribution:
         if "@" in self.need.image:  # `docker save` drops a pinned digest
             return self.copies.get(host)
         if host in self.copies and len(self._running_digests(host)) > 1 and not is_asked:
-            return [*self.running[host], self.copies[host]][
-                0
-            ]  # no revision says which of the images is right
+            # No revision says which of the images is right.
+            return next(iter(self.running[host]), self.copies[host])
 
         def rank(name: str) -> tuple[bool, bool, float, bool]:
             copy = self.copies[name]
@@ -268,9 +268,7 @@ class Distribution:
         """Return the error for a revision's image that no host has any more."""
         what = f"no host has the image {self.need.image} that {self.need.service} ran; {UNCHANGED}"
         if self.request.is_rollback:
-            return Failed(
-                what, "restore the former files and image yourself, and run meshctl compose up --all"
-            )
+            return Failed(what, RESTORE)
         option = "--build" if self.need.policy.may_build else "--pull missing"
         return Failed(what, f"to accept the image that now has this name, add {option}")
 
@@ -298,11 +296,12 @@ class Distribution:
             kinds = {(self.architectures[host], final[host].digest) for host in hosts}
             if len(kinds) > len(dict(kinds)) and "@" not in need.image:  # a digest may cover several variants
                 hint = f"to use the registry's on all, add --pull; to use one built on {self.origin}, --build"
-                raise Failed(
-                    f"the replicas of {service} on {format_names(hosts)} have different images named "
-                    f"{need.image}; {UNCHANGED}",
-                    "to build one for all, add --build" if need.policy.may_build else hint,
-                )
+                if self.request.is_rollback:
+                    hint = RESTORE
+                elif need.policy.may_build:
+                    hint = "to build one for all, add --build"
+                what = f"the replicas of {service} on {format_names(hosts)} have different images"
+                raise Failed(f"{what} named {need.image}; {UNCHANGED}", hint)
 
     def warnings(self, final: Mapping[str, Image]) -> Iterator[str]:
         """Yield warnings about the ``final`` image of each host."""

@@ -36,6 +36,10 @@ class Network(NamedTuple):
     existing: Record  # the cluster's network, or {} if it is missing
     outdated: Record  # this host's Docker network of that name if it must be replaced, or else {}
 
+    def has_ipv6(self) -> bool:
+        """Return whether the network has or will get an IPv6 subnet."""
+        return any(":" in each for each in self.existing.get("subnets", ())) or bool(self.request.get("ipv6"))
+
     def is_subnet_still_taken(self) -> bool:
         """Return whether the network's subnet is free only after the outdated network is removed."""
         old = [

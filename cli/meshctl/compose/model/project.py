@@ -15,6 +15,7 @@ from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import warn
 
+VERSION = re.compile(r"(\d+)\.(\d+)")
 OLDEST = (2, 26)  # the oldest version of Compose that is tested with the generated files
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 
@@ -165,15 +166,24 @@ def inspect(kind: str, name: str) -> Record:
     return {} if done.returncode else json.loads(done.stdout)[0]
 
 
+def compose_is_older(release: tuple[int, int]) -> bool:
+    """Return whether this host's Compose is known to be older than a release. Raises Failed."""
+    return _is_older(dockercli.run([*_find_compose_command(), "version"]).stdout, release)
+
+
+def _is_older(version: str, release: tuple[int, int]) -> bool:
+    found = VERSION.search(version)  # some builds have no number
+    return found is not None and (int(found[1]), int(found[2])) < release
+
+
 @functools.cache
 def _find_compose_command() -> list[str]:
     found = "it is not installed"
     for program in (["docker", "compose"], ["docker-compose"]):
         if shutil.which(program[0]) and not (done := dockercli.run([*program, "version"])).returncode:
-            version = re.search(r"(\d+)\.(\d+)", done.stdout)
-            if version is None or (int(version[1]), int(version[2])) >= OLDEST:  # some builds have no number
+            if not _is_older(done.stdout, OLDEST):
                 return program
-            found = f"this host has {version[0]}"
+            found = f"this host has {'.'.join(VERSION.findall(done.stdout)[0])}"
     raise Failed(
         f"Docker Compose {OLDEST[0]}.{OLDEST[1]} or later is needed, but {found}; nothing was changed",
         "install Docker's package docker-compose-plugin, or see docs/start/compose-by-hand.md",

@@ -52,6 +52,13 @@ class ComposeRevision(msgspec.Struct, frozen=True):
     complete: bool
 
 
+class ComposeFirewall(msgspec.Struct, frozen=True):
+    """A chain of another firewall that drops the traffic of meshd's networks. ``warning`` has the remedy."""
+
+    warning: str
+    ipv6_only: bool
+
+
 class ComposeHost(msgspec.Struct, frozen=True):
     """One host's part of a Compose project.
 
@@ -61,8 +68,7 @@ class ComposeHost(msgspec.Struct, frozen=True):
     bridges, and ``folders`` those of the requested paths that have files. ``guards_data`` is false if the
     host's version reports neither, and does not keep calls away from second copies. ``last_services`` has
     the services that last ran on a host that could not be asked. ``revision`` is null if the host has no
-    readable revision, or its version reports none. If networks were requested, ``firewall`` has a warning for
-    each chain of another firewall that drops the traffic of meshd's networks.
+    readable revision, or its version reports none. ``firewall`` is empty unless networks were requested.
     """
 
     host: str
@@ -75,7 +81,7 @@ class ComposeHost(msgspec.Struct, frozen=True):
     guards_data: bool = False
     last_services: list[str] = []
     revision: ComposeRevision | None = None
-    firewall: list[str] = []
+    firewall: list[ComposeFirewall] = []
 
 
 class ComposeProject(msgspec.Struct, frozen=True):
@@ -172,18 +178,21 @@ async def describe_local_project(
         found.folders,
         guards_data=True,
         revision=revision,
-        firewall=await _firewall_warnings(cluster) if question.networks else [],
+        firewall=await _blocking_firewalls(cluster) if question.networks else [],
     )
 
 
-async def _firewall_warnings(cluster: Cluster) -> list[str]:
+async def _blocking_firewalls(cluster: Cluster) -> list[ComposeFirewall]:
     """Examine the firewalls anew. The alarm needs a bridge, and lasts for a while after its remedy."""
     closed = {}
     if cluster.settings.firewall.open_forward:
         with contextlib.suppress(KernelError):  # `status` reports an unusable nft
             closed = await cluster.reconciler.in_kernel_thread(cluster.kernel.openings.closed_forward_chains)
-    alarms = (blocked_forwarding_alarm({rules_display_name(chain): why}) for chain, why in closed.items())
-    return [each.text for each in alarms if each]
+    return [
+        ComposeFirewall(alarm.text, ipv6_only=chain.family.startswith("ip6"))
+        for chain, why in closed.items()
+        if (alarm := blocked_forwarding_alarm({rules_display_name(chain): why}))
+    ]
 
 
 def _read_revision(project: str) -> ComposeRevision | None:

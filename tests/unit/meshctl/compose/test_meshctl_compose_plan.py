@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from meshctl import dockercli
-from meshctl.compose.checks import checks, mountchanges
+from meshctl.compose.checks import checks, mountchanges, servicekeys
 from meshctl.compose.local import locations
 from meshctl.compose.model import networks, placement
 from meshctl.compose.model.placement import Placement
@@ -112,6 +112,8 @@ def make(services, hosts, *, me="host2", per_host=(), copied=(), abandoned=(), d
     ],
 )
 def test_a_key_is_refused_if_this_hosts_engine_lacks_it(monkeypatch, config, too_old, enough):
+    monkeypatch.setattr(servicekeys, "compose_is_older", lambda _: False)
+
     def plan_on(api, host):
         monkeypatch.setattr(dockercli, "run_for_output", lambda _, verb, *rest: api * (verb == "version"))
         return make({"a": config}, {"a": host})
