@@ -231,8 +231,10 @@ def _service_override_lines(
     yield f"labels: {_json(labels)}"
     if balanced:
         yield f"ports: !override {_json(balanced.ports)}"
-    if awaited := sorted(remote.intersection(project.dependencies(name))):
-        yield f"depends_on: {{{', '.join(f'{_json(each)}: !reset null' for each in awaited)}}}"
+    if remote.intersection(project.dependencies(name)):
+        # Compose 2.26 cannot reset one entry of a depends_on that is written as a list.
+        kept = {other: how for other, how in config["depends_on"].items() if other not in remote}
+        yield f"depends_on: !override {_json(kept)}"
     if links := config.get("links"):
         yield f"links: !override {_json([each for each in links if each.partition(':')[0] not in remote])}"
     if plan.networks_of(name):
