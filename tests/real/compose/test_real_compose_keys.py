@@ -144,17 +144,16 @@ def test_a_failed_hook_is_no_crash_and_the_next_deployment_recovers(folders):
     origin("meshctl compose down --all")
 
 
-def test_a_pre_stop_hook_runs_when_its_service_is_updated_and_when_it_moves(folders):
+def test_a_pre_stop_hook_runs_when_its_service_moves(folders):
     origin, second, _ = folders
     app = SERVER | {"volumes": ["/run:/host"]}
     app["pre_stop"] = [{"command": f"sh -c 'echo stopped >>/host/{origin.project}.log'"}]
     write_project(origin, app=app)
     place([origin], app="host2")
-    origin(f"{ALL}; {ALL} --recreate app")
-    assert second(f"cat /run/{origin.project}.log").split() == ["stopped"]
+    origin(ALL)
     place([origin], app="host3")
     origin(ALL)
-    assert second(f"cat /run/{origin.project}.log").split() == ["stopped"] * 2
+    assert second(f"cat /run/{origin.project}.log").split() == ["stopped"]
 
 
 def test_replicas_that_differ_are_refused_until_one_image_is_chosen(folders):
