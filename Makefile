@@ -26,7 +26,7 @@ ARCHES ?= $(sort amd64 arm64 $(shell dpkg --print-architecture))
 
 PYTEST := $(BIN)/python -m pytest -q -p no:cacheprovider --progress
 LONG_TESTS := exec $(BIN)/python -m tests.long $(addprefix --minutes=,$(MINUTES)) $(addprefix --cores=,$(CORES))
-REAL_PARTS := $(addprefix test-real-,docker28 runtimes docker26 docker20 labs large emulated platforms)
+REAL_PARTS := $(addprefix test-real-,docker28 runtimes docker26 docker20 docker29 docker29-nftables labs large emulated platforms)
 
 SOAK_TESTS := MESHD_SOAK=1 $(PYTEST)
 SOAK_SIM := tests/sim
@@ -43,7 +43,7 @@ SETUPS := $(addprefix setup-,$(notdir $(wildcard .ci/needs/*)))
 .PHONY: help setup privileges demo quick test test-main test-platforms test-real check docs reference offered bpf format bench soak mutants deb rpm release install clean
 
 help:  ## list the targets
-	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 28
+	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 36
 
 setup:  ## install missing Debian packages, and create .venv with meshd and meshctl
 	@.ci/setup
@@ -76,6 +76,8 @@ test-real-docker28:  ## run all Docker and Compose tests on Docker 28
 test-real-runtimes:  ## run the rest of tests/real: other runtimes, orchestrators and hosts booted by systemd
 test-real-docker26:  ## repeat the tests that depend on Docker's version, on Docker 26
 test-real-docker20:  ## repeat them on Docker 20.10
+test-real-docker29:  ## run the main paths on the stand-in for Docker 29
+test-real-docker29-nftables:  ## run them on the stand-in for its nftables backend
 test-real-labs:  ## run the long lab tests and simulations
 test-real-large:  ## run 30 daemons per core, at most 120, and compare their costs with 12; needs an idle machine
 test-real-emulated:  ## install the arm64 package in an emulated machine, and run the demo on Linux 6.1
