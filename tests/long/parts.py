@@ -39,7 +39,7 @@ MAIN_PATHS = (
 """The tests that run on both stand-ins for Docker 29."""
 ON_CONTAINERD_STORE = (
     "test_a_containers_own_labels_count_and_its_images_do_not",
-    "test_containers_keep_their_addresses_in_any_order_beside_a_new_one",
+    "test_containers_keep_their_addresses_in_any_order_beside_a_new_one[default]",  # the store has no vfs
     "test_each_alarm_ends_with_its_cause_or_its_advice",
     "test_one_command_deploys_updates_and_removes_a_project",
 )
