@@ -96,7 +96,8 @@ def run_stop_hooks(command: Compose, containers: list[Record]) -> None:
     configs: Record = {}
     # A host that leaves the project is not told the hooks, and may no longer have usable files.
     with contextlib.suppress(Failed, OSError):
-        configs = command._replace(profiles=("*",)).config("--no-consistency")["services"] if services else {}
+        if services:
+            configs = command._replace(profiles=("*",)).config("--no-consistency").get("services") or {}
     for name in sorted(name for name in services if configs.get(name, {}).get("pre_stop")):
         try:
             command.run("stop", name)
