@@ -64,9 +64,15 @@ class FakeBridging:
             self.nics[move.bridge] = msgspec.structs.replace(bridge, ports=ports, mac=move.mac)
 
 
+class NoFirewall:
+    def closed_forward_chains(self):
+        return {}
+
+
 class FakeKernel:
     def __init__(self, being_made):
         self.bridging = FakeBridging()
+        self.openings = NoFirewall()
         self.being_made = being_made
         self.links = {}
         self.moved = set()  # peers that are in a namespace by now

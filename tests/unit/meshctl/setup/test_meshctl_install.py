@@ -32,7 +32,7 @@ def test_all_texts_come_with_the_wheel():
     shipped = {
         path
         for path in (ROOT / "systemd").iterdir()
-        if path.name not in ("deb", "install", "release", "version")
+        if path.name not in ("deb", "install", "package", "release", "rpm", "version")
     }
     assert wheel["force-include"] == {
         f"systemd/{path.name}": "meshctl/units" if path.is_dir() else f"meshctl/units/{path.name}"
