@@ -183,7 +183,10 @@ async def describe_local_project(
 
 
 async def _blocking_firewalls(cluster: Cluster) -> list[ComposeFirewall]:
-    """Examine the firewalls anew. The alarm needs a bridge, and lasts for a while after its remedy."""
+    """Return the firewall chains that would drop the traffic of meshd's networks now.
+
+    The alarm cannot tell: it is raised only once a bridge exists, and lasts for a while after its remedy.
+    """
     closed = {}
     if cluster.settings.firewall.open_forward:
         with contextlib.suppress(KernelError):  # `status` reports an unusable nft
