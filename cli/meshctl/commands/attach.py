@@ -15,19 +15,27 @@ import click
 
 from meshctl.client import Client
 from meshctl.commands import endpoint as endpoints
-from meshctl.errors import CommandError, Failed, NotFound
+from meshctl.errors import CommandError, Failed, NotFound, WrongUsage
 from meshctl.group import combine_options, repeatable_option, require_exactly_one
 from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import Namespace, namespace_path, open_namespace
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, IFNAME, IP, KEY_VALUE, MAC, NETWORK, PUBLICATION, WORD
-from meshctl.report import warn
+from meshctl.report import note, warn
 from meshctl.table import abbreviate_names
 
 DEFAULT_NETWORK = "bridge"
 NETWORK_ID_MIN_CHARS = 4  # the shortest prefix of a network id that the daemon accepts
 ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
+HOST_NETNS = 0  # the namespace cookie that the daemon gives the host's own endpoints
+NOT_FOR_HOSTS = {
+    "labels": ("--label", "services never select a host, and policy rules call all hosts `host`"),
+    "mac": ("--mac", "meshd chooses the host's MAC"),
+    "ifname": ("--ifname", "meshd names the host's interface"),
+    "published": ("--publish", "the host's programs already listen on its own ports"),
+    "allow": ("--allow", "meshd does not filter what the host sends"),
+}
 
 
 def _labels_to_dict(_ctx: click.Context, _param: click.Parameter, pairs: Sequence[tuple[str, str]]) -> Any:
@@ -104,17 +112,24 @@ namespace_options = combine_options(
 @click.command()
 @click.argument("network", type=NETWORK, default=DEFAULT_NETWORK)
 @namespace_options
+@click.option("--host", is_flag=True, help="Attach this host itself to an overlay, until it is detached.")
 @endpoint_options
 @click.pass_obj
 def attach(
-    invocation: Invocation, /, network: str, netns: str | None, pid: int | None, **options: Any
+    invocation: Invocation, /, network: str, netns: str | None, pid: int | None, host: bool, **options: Any
 ) -> None:
-    """Attach a network namespace to NETWORK (default: bridge).
+    """Attach a network namespace, or this host, to NETWORK (default: bridge).
 
     This creates an endpoint: an interface in the namespace, with addresses on the network. If the namespace
     is already attached, nothing changes and the existing endpoint is printed.
+
+    With --host, this host's programs and the network's endpoints can reach each other, also after a reboot.
+    The endpoint then has the host's name by default, and takes only --name, --alias and --ip.
     """
-    require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid})
+    require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid, "--host": host})
+    if host:
+        _attach_host(invocation, network, options)
+        return
     with open_namespace(namespace_path(netns, pid)) as namespace:
         endpoint = attach_namespace(invocation.client, namespace, network, options)
     del endpoint["plumb"]
@@ -127,23 +142,53 @@ def attach(
 @click.option(
     "--endpoint", type=ENDPOINT, metavar="ID|NAME", help="Select the endpoint by id, id prefix or name."
 )
+@click.option("--host", is_flag=True, help="Detach this host itself.")
 @click.pass_obj
 def detach(
-    invocation: Invocation, network: str, netns: str | None, pid: int | None, endpoint: str | None
+    invocation: Invocation, network: str, netns: str | None, pid: int | None, endpoint: str | None, host: bool
 ) -> None:
-    """Detach a network namespace from NETWORK.
+    """Detach a network namespace, or this host, from NETWORK.
 
     This removes its endpoint. It is not an error if the namespace is already detached.
     """
-    require_exactly_one("detach", "option", {"--netns": netns, "--pid": pid, "--endpoint": endpoint})
+    selectors = {"--netns": netns, "--pid": pid, "--endpoint": endpoint, "--host": host}
+    require_exactly_one("detach", "option", selectors)
     client = invocation.client
-    if endpoint is not None:
+    if host:
+        endpoint_ids = [
+            each["id"] for each in client.get("endpoints", network=network, netns_cookie=HOST_NETNS)
+        ]
+    elif endpoint is not None:
         endpoint_ids = _endpoint_ids_by_name(client, network, endpoint)
     else:
         endpoint_ids = endpoint_ids_in_namespace(client, network, namespace_path(netns, pid))
     removed = [each for each in endpoint_ids if remove_endpoint(client, each)]
+    if host and endpoint_ids and not removed:
+        note(f"network {network} has --host-access, so this host keeps its address while it has containers")
     document = {"removed": bool(removed), "endpoints": removed}
     invocation.emit(document, lambda: removed or ["nothing to detach"])
+
+
+def _attach_host(invocation: Invocation, network: str, options: dict[str, Any]) -> None:
+    """Attach this host itself, and say what that opens."""
+    given = {key: value for key, value in options.items() if value}
+    for key, (flag, reason) in NOT_FOR_HOSTS.items():
+        if key in given:
+            raise WrongUsage(f"{flag} cannot be used with --host: {reason}", "meshctl attach --help")
+    _, endpoint = invocation.client.post("host-endpoints", body={"network": network, **given})
+    _wait_for_propagation(invocation.client, endpoint["id"])
+    shown = {key: value for key, value in endpoint.items() if key not in ("listening", "warnings")}
+    invocation.emit(endpoint, lambda: endpoints.detail_lines(shown))
+    ports = ", ".join(endpoint["listening"]) or "none"
+    note(
+        f"every endpoint on {endpoint['network']} can now reach this host's published ports, and all its "
+        f"programs that listen on every address or the new one (at present: {ports})"
+    )
+    addresses = " and ".join(each.partition("/")[0] for each in endpoint["ips"])
+    note(
+        f"policy cannot isolate a host; to limit access, filter packets for {addresses} in the host's firewall"
+    )
+    warn(*endpoint["warnings"])
 
 
 def attach_namespace(

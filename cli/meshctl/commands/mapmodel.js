@@ -46,7 +46,7 @@ class Graph {
   groups = new Map();
   nodes = new Map();
   edges = new Map();
-  index = new Map();  // nodes by endpoint id, "host HOST NAME", "network NETWORK NAME" and "service NETWORK NAME"
+  index = new Map();  // nodes by endpoint id, "host HOST NAME", "network NETWORK NAME", "attached NETWORK HOST" and "service NETWORK NAME"
 
   constructor() {
     for (const endpoint of said.records.endpoints) this.addEndpoint(endpoint);
@@ -86,7 +86,8 @@ class Graph {
   addEndpoint(endpoint) {
     const member = cluster.hosts.get(endpoint.host_id), host = member?.name ?? "?", name = label(endpoint);
     const network = cluster.networks.get(endpoint.network_id)?.name ?? "?";
-    const node = this.containerNode({name, host, network, project: projectOf(endpoint), service: composeService(endpoint)});
+    const node = endpoint.is_host ? ensure(this.index, `attached ${network} ${host}`, this.node(this.group("network", network), `${name} (host)`))
+      : this.containerNode({name, host, network, project: projectOf(endpoint), service: composeService(endpoint)});
     const container = ensure(node.running, `${host} ${name}`, {name, host, ips: [], networks: [], hostFailed: member?.state === "failed"});
     container.ips.push(...endpoint.ips ?? []);
     container.networks.push(network);
@@ -123,7 +124,8 @@ class Graph {
   }
 
   /** Return the node of a flow's caller or callee, unless that party is external. */
-  partyNode({kind, name, project, hosts, network}) {
+  partyNode({kind, name, project, hosts, network}, flowNetwork) {
+    if (kind === "host") return this.index.get(`attached ${flowNetwork} ${name}`);
     if (EXTERNAL[kind] || kind === "name") return null;
     if (kind === "compose") return this.node(this.group("project", project), name.slice(project.length + 1));
     if (kind === "service") return this.index.get(`service ${network} ${name}`) ?? this.node(this.group("network", network), name, kind);
@@ -134,7 +136,7 @@ class Graph {
 
   /** Each group has its own nodes for external callers and callees, which keeps their lines short. */
   addFlow(flow) {
-    const parties = [flow.from, flow.to], known = parties.map(party => this.partyNode(party));
+    const parties = [flow.from, flow.to], known = parties.map(party => this.partyNode(party, flow.network));
     const group = known.find(Boolean)?.group ?? this.group("network", flow.network);
     const ends = parties.map((party, i) => known[i] ?? this.node(group, EXTERNAL[party.kind] ?? party.name, i ? "callee" : "caller"));
     parties.forEach((party, i) => known[i] || ends[i].parties.add(party.name));

@@ -96,6 +96,7 @@ ON_HOST = (
         ("meshd_dnsports", "Labels DNS queries from Docker's own bridges"),
         ("meshd_feeds", "Opens the feeds to containers"),
         ("meshd_handover", "Left by an earlier version, and deleted when the daemon starts"),
+        ("meshd_host", "Keeps WireGuard clients, and packets for other addresses, from an attached host"),
         ("meshd_kubeproxy", "Lets the policy see through kube-proxy's NAT"),
         ("meshd_lan", "Announces and yields services' LAN addresses"),
         ("meshd_ledger", "Lists the policy's records, to detect a restored backup"),
@@ -224,7 +225,7 @@ ON_HOST = (
     *_meshd_claims(
         ResourceKind.DEVICE,
         (names.BRIDGE + _ID, "A network's bridge"),
-        (names.HOST + _ID, "The host's interface on an overlay with --host-access"),
+        (names.HOST + _ID, "The host's interface on an overlay, from `attach --host` or --host-access"),
         (names.SHIM + _ID, "The host's interface on a macvlan or ipvlan network with --host-access"),
         (names.VXLAN + _ID, "An overlay's VXLAN device"),
         (names.VETH + _ID, "An endpoint's bridge port"),

@@ -199,7 +199,7 @@ def add_service(part: DesiredNetworkState, network: Network, id_: bytes, service
     """Add and return the neighbour entries and the route of a service, except for an endpoint's address."""
     keys = [NeighKey(part.bridge, ip) for ip in service.ips if ip not in part.claims]
     own = KernelObjects(neigh={key: SERVICES_MAC for key in keys if key not in part.kernel.neigh})
-    if service.published and network.driver == "overlay" and not (network.host_access or network.internal):
+    if service.published and network.driver == "overlay" and not (part.host_access or network.internal):
         own.routes = {route: None for key in own.neigh for route in _service_reply_route(network, key)}
     part.services[id_] = own
     part.kernel.neigh.update(own.neigh)
@@ -212,8 +212,8 @@ def _service_reply_route(network: Network, service: NeighKey) -> Iterator[Route]
 
     If a reply is too large for the tunnel, the VXLAN device lowers the path MTU to the reply's destination,
     unless the route's MTU is locked. That destination may be the tunnel's other end, and then each lost reply
-    would shrink the tunnel further. IPv6 keeps such path MTUs apart by route, and with --host-access the
-    replies lose their route in a veth.
+    would shrink the tunnel further. IPv6 keeps such path MTUs apart by route, and if the host has its own
+    endpoint, the replies lose their route in its veth.
     """
     address = ipaddress.ip_address(service.ip)
     for subnet in network.subnets:

@@ -10,6 +10,7 @@ import msgspec
 import trio
 
 from meshd import shell
+from meshd.core.plan import names
 from meshd.core.plan.publish import PublishedPortRange
 from meshd.core.plan.reserved_numbers import CLIENT_PORTS
 from meshd.core.state import labels
@@ -81,6 +82,9 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
         id_ = existing or cluster.entropy(ID_BYTES)
         new = existing is None
         if new:
+            check_has_no_hosts(
+                cluster, (cluster.endpoints[each] for each in cluster.endpoints.on(network.id))
+            )
             networks.check_takes_endpoints(cluster, networks.settings_from_record(network))
             port = await choose_port(ctx, request.port)
             client = Client(network.id, cluster.me, request.name, key, port, (), wanted_labels, keeper.stamp)
@@ -127,6 +131,19 @@ def check_supports_clients(facts: Network) -> None:
     if facts.host_access:
         what = f"hosts have addresses on network {facts.name}, so a client would reach the hosts themselves"
         raise BadRequest(what + UNCHANGED, "use a network without --host-access and --kubernetes")
+
+
+def check_has_no_hosts(tables: Tables, endpoints: Iterable[Endpoint]) -> None:
+    """Raise Conflict if one of a network's endpoints is a host's own."""
+    for each in endpoints:
+        if each.ifname == names.host(each.network):
+            network = tables.network_name(each.network)
+            host = tables.host_name(each.host)
+            raise Conflict(
+                f"{host} is attached to network {network}, and a client must not reach a host{UNCHANGED}",
+                "add the containers that the client must reach to a second network, and add the client to "
+                f"that; or on {host}, run: {shell.meshctl('detach', network, '--host')}",
+            )
 
 
 def _find_identical_client(

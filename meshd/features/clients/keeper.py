@@ -193,6 +193,7 @@ class ClientReconciler:
             if not client.ips:
                 fixed = msgspec.structs.replace(client, ips=found.endpoint.ips)
                 await cluster.writer.commit([table.item(id_, fixed)])
+            await cluster.reconciler.settled()  # an attached host must block the client first (hostguard.py)
             return found
 
     async def remove(self, ids: Collection[ClientId], strays: Collection[EndpointId] = ()) -> None:

@@ -70,6 +70,13 @@ class HostResolvers:
         return "".join([*lines, *(f"search {each}\n" for each in self.search)])
 
 
+def read_servers_and_domains() -> tuple[list[str], list[str]]:
+    """Return the resolvers and the search domains that the host's resolv.conf has now."""
+    text = _read_text_or_empty(RESOLV_CONF)
+    servers = parse_server_addresses(_keyword_values(text, "nameserver"))
+    return servers, _keyword_values(text, "search", "domain")
+
+
 def parse_server_addresses(words: Iterable[str]) -> list[str]:
     """Return the DNS servers' addresses in ``words``, in canonical form and without duplicates.
 

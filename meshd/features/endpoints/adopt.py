@@ -236,7 +236,10 @@ async def _adopt_or_release_unattached(ctx: EndpointContext) -> None:
             continue
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
         if there and not twins:
-            found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
+            own = body.ifname == names.host(body.network)
+            found = RunningEndpoint(
+                id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips, own=own
+            )
             await adopt_running_endpoint(cluster, ctx.adoption, found, endpoint_record(cluster, id_))
             continue
         await originals.copy_original_to_adopted(cluster, id_)

@@ -47,7 +47,7 @@ from meshd.features.endpoints.records import (
 from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest
 from meshd.features.networks import encryption, networks, twins
 from meshd.features.networks.removal import keep_if_in_use
-from meshd.model import Attachment, Endpoint, EndpointId, Item, Kind, Network, text_id, text_mac
+from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, Network, text_id, text_mac
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.kernel.devices.links import VethPeerSpec
@@ -117,15 +117,19 @@ async def _create_endpoint(ctx: EndpointContext, network: Item, checked: Checked
         reserved = await _reserve_resources(ctx, network, checked, until_recorded)
         new = _build_records(cluster, network, checked, reserved)
         uplink = reserved.uplink
+        is_host = new.attachment.netns_cookie == HOST_NETNS
         try:
-            await ctx.address_ctx.grant_requests.with_retries(
-                lambda: hostaccess.reconcile_endpoint(ctx, network)
-            )
+            if not is_host:
+                await ctx.address_ctx.grant_requests.with_retries(
+                    lambda: hostaccess.reconcile_endpoint(ctx, network)
+                )
             async with cluster.locks.endpoint_lock(new.id):
                 if endpoint_record(cluster, new.id) is not None:
                     # an earlier endpoint with the same id may have left its device behind
                     await try_delete_link(cluster, new.attachment.host_if)
-                if uplink is None:
+                if is_host:  # the reconciler creates the host's own devices from the records
+                    await cluster.writer.commit(_build_store_items(cluster, new))
+                elif uplink is None:
                     await _create_devices_and_records(cluster, new, checked.request.netns.pid)
                 else:
                     await lan.create(cluster, new, uplink, partial(_build_store_items, cluster, new))
@@ -135,10 +139,10 @@ async def _create_endpoint(ctx: EndpointContext, network: Item, checked: Checked
             raise
         network_restored = await keep_if_in_use(cluster, network)
         on_lan_with_host = uplink is not None and networks.settings_from_record(network).host_access
-        # Writing the endpoint's records causes further kernel changes in two cases: if the network was
+        # Writing a container's records causes further kernel changes in two cases: if the network was
         # removed during the attach and has just been restored, or if it is a macvlan or ipvlan network with
         # --host-access.
-        if network_restored or on_lan_with_host:
+        if is_host or network_restored or on_lan_with_host:
             await _wait_until_programmed(cluster, ctx.former_addresses, new)
         if checked.caller:
             cluster.locks.callers[new.id] = checked.caller
@@ -259,13 +263,14 @@ def _build_records(
         labels_pending=checked.labels_pending,
         pod_uid=checked.pod_uid,
     )
+    peer_if = request.ifname if request.netns.cookie == HOST_NETNS else names.peer(id_)
     attachment = Attachment(
         boot_id=cluster.boot_id,
         netns_cookie=request.netns.cookie,
         netns_path=request.netns.path,
         ifname=request.ifname,
         host_if=names.container_device(id_) if uplink else names.veth(id_),
-        peer_if=names.container_device(id_) if uplink else names.peer(id_),
+        peer_if=names.container_device(id_) if uplink else peer_if,
         owner=checked.owner,
         parent=uplink.parent.name if uplink else "",
         parent_index=uplink.parent.index if uplink else 0,

@@ -1,6 +1,6 @@
 """Endpoints: their API routes, and the jobs that release, adopt and update them."""
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 
 from meshd.alarms import Alarm
@@ -19,6 +19,7 @@ from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.adoption_alarms import report_deleted_devices
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach_vanished_endpoints
+from meshd.features.endpoints.hostguard import HostGuard
 from meshd.features.endpoints.limits import NeighbourLimitWatch
 from meshd.features.endpoints.orphans import PARENT_GONE, OrphanedEndpointReporter
 from meshd.features.endpoints.propagation import PropagationAckTracker
@@ -32,12 +33,21 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.reports import OrphanDevicesDeleted
 from meshd.system.agent.tables import Tables
+from meshd.system.http.route import Route
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
+
+
+@on_demand
+async def _load_host_routes() -> Sequence[Route]:
+    from meshd.features.endpoints import hostattach
+
+    return hostattach.ROUTES
 
 
 class EndpointsFeature(Feature):
     """Attaches and detaches this host's endpoints."""
 
-    routes = ROUTES
+    routes = (*ROUTES, DeferredHandlers(("/v1/host-endpoints",), _load_host_routes))
 
     def __init__(
         self,
@@ -55,6 +65,7 @@ class EndpointsFeature(Feature):
         self.propagation = PropagationAckTracker(cluster)
         self.voided = DroppedEndpointRecords(cluster)
         self.stale_flows = staleflows.StaleFlowCleaner(cluster, address_ctx.served)
+        self.host_guard = HostGuard(cluster)
         self.listings = views.SharedEndpointListings(partial(views.endpoints, cluster, resolver))
 
     def hooks(self) -> Iterator[Hooks]:
@@ -91,6 +102,7 @@ class EndpointsFeature(Feature):
             await self.voided.rewrite_records()
             await finish_adoptions(self.ctx)
 
+        yield from self.host_guard.hooks()
         yield Hooks(
             on_record={
                 Kind.NETWORK: network_changed,
@@ -138,7 +150,7 @@ async def _clean_up_after_detach(ctx: EndpointContext, network: NetworkId) -> No
     """Clean up a network after one of its endpoints was deleted.
 
     If the network has no endpoints left, this finishes its pending removal. If it has no local containers
-    left, this releases this host's --host-access endpoint, except on a Kubernetes network.
+    left, this releases this host's --host-access endpoint, unless that stays without containers.
     """
     cluster = ctx.cluster
     await on_endpoint_gone(cluster, network)

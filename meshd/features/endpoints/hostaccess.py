@@ -1,17 +1,21 @@
-"""Manages the endpoint that connects the host itself to a --host-access or --kubernetes network.
+"""Manages the endpoint that connects the host itself to a network.
 
 This endpoint has an address and a MAC like any other, and its own device (plan/desired.py). On an overlay the
 device is a veth pair. On a macvlan or ipvlan network it is a macvlan or ipvlan device, because the kernel
 does not let a parent interface reach its children.
 
-The host's endpoint exists as long as a local container is on the network: the first attach creates it, and
-the last detach releases it. If either is interrupted, a periodic job catches up.
+On a --host-access network, the endpoint exists as long as a local container is on the network: the first
+attach creates it, and the last detach releases it. If either is interrupted, a periodic job catches up.
+
+`meshctl attach --host` (hostattach.py) creates a *lasting* endpoint, which stays until it is detached. On a
+--host-access network, its attachment has a mark. On any other network, a host's endpoint is always lasting.
 
 On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
 NodePorts must reach pods from nodes that run none. It outlasts reboots too, as policies may name its address.
 """
 
 import re
+from collections.abc import Iterable
 
 import msgspec
 
@@ -27,7 +31,7 @@ from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints import inherited, lan
 from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import write_endpoint_tombstones
+from meshd.features.endpoints.detach import detach, write_endpoint_tombstones
 from meshd.features.endpoints.records import (
     endpoint_record,
     fresh_endpoint_id,
@@ -40,6 +44,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
 _UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
+LASTING_OWNER = "host"  # the ``Attachment.owner`` that marks a lasting endpoint on a --host-access network
 
 
 async def reconcile_endpoint(ctx: EndpointContext, network: Item) -> None:
@@ -51,8 +56,8 @@ async def reconcile_endpoint(ctx: EndpointContext, network: Item) -> None:
     if not networks.settings_from_record(network).host_access:
         return
     async with cluster.locks.host_access_lock(network.id):
-        mine, others = _find_host_endpoint(cluster, network.id)
-        permanent = _is_kept_without_containers(cluster, network.id)
+        mine, others = find_host_endpoint(cluster, network.id)
+        permanent = _is_on_every_host(cluster, network.id) or (mine is not None and is_lasting(cluster, mine))
         if mine is None and not cluster.alarms.allocation_stop_reason:
             if others:
                 await _create_host_endpoint(ctx, network)
@@ -76,7 +81,7 @@ async def handle_network_change(ctx: EndpointContext, network_id: NetworkId) -> 
         return
     async with cluster.locks.host_access_lock(network_id):
         item = cluster.store.get(Kind.NETWORK, network_id)
-        mine, others = _find_host_endpoint(cluster, network_id)
+        mine, others = find_host_endpoint(cluster, network_id)
         if item is not None and item.dead and mine is not None and not others:
             await write_endpoint_tombstones(cluster, ctx.former_addresses, [mine])
 
@@ -99,20 +104,53 @@ async def reconcile_all_endpoints(ctx: EndpointContext) -> None:
         raise refused[0]
 
 
-async def resume_after_boot(cluster: Cluster) -> None:
-    """Carry this host's endpoints on Kubernetes networks over from an earlier boot. Call once at start.
+def is_lasting(tables: Tables, id_: EndpointId) -> bool:
+    """Return whether an endpoint is this host's own, and stays until the operator detaches it."""
+    if id_ not in tables.attachments.host_access() or id_ not in tables.endpoints:
+        return False
+    network = tables.networks.get(tables.endpoints[id_].network)
+    return tables.attachments[id_].owner == LASTING_OWNER or (network is not None and not network.host_access)
 
-    The reconciler then creates their devices again. Raises Unavailable on a disk error.
+
+async def make_lasting(cluster: Cluster, id_: EndpointId, name: str | None, aliases: Iterable[str]) -> None:
+    """Mark and name this host's endpoint on a --host-access network. Hold ``host_access_lock``."""
+    endpoint = cluster.endpoints[id_]
+    named = msgspec.structs.replace(endpoint, name=name or endpoint.name, aliases=(*dict.fromkeys(aliases),))
+    marked = msgspec.structs.replace(cluster.attachments[id_], owner=LASTING_OWNER)
+    await _rewrite_records(cluster, id_, named, marked)
+
+
+async def detach_lasting(ctx: EndpointContext, id_: EndpointId) -> bool:
+    """Undo `meshctl attach --host`. Return whether that removed the endpoint.
+
+    On a --host-access network with local containers, the endpoint only loses its mark and its chosen names.
+    """
+    cluster = ctx.cluster
+    network = cluster.endpoints[id_].network
+    async with cluster.locks.host_access_lock(network):
+        if not is_lasting(cluster, id_):
+            return False
+        _, others = find_host_endpoint(cluster, network)
+        if not (others and network in cluster.networks and cluster.networks[network].host_access):
+            return await detach(ctx, id_, force=True)
+        plain = msgspec.structs.replace(cluster.endpoints[id_], name=host_endpoint_name(cluster), aliases=())
+        await _rewrite_records(
+            cluster, id_, plain, msgspec.structs.replace(cluster.attachments[id_], owner="")
+        )
+        return False
+
+
+async def resume_after_boot(cluster: Cluster) -> None:
+    """Carry this host's lasting endpoints, and those on Kubernetes networks, over from an earlier boot.
+
+    Call once at start. The reconciler then creates their devices again. Raises Unavailable on a disk error.
     """
     for id_ in [*cluster.attachments.host_access()]:
         endpoint = cluster.endpoints.get(id_)
         attachment = cluster.attachments[id_]
-        if (
-            endpoint
-            and attachment.boot_id != cluster.boot_id
-            and _is_kept_without_containers(cluster, endpoint.network)
-        ):
-            endpoint = msgspec.structs.replace(endpoint, name=host_endpoint_name(cluster))
+        if endpoint and attachment.boot_id != cluster.boot_id and _is_kept_without_containers(cluster, id_):
+            if not is_lasting(cluster, id_):
+                endpoint = msgspec.structs.replace(endpoint, name=host_endpoint_name(cluster))
             await _rewrite_records(
                 cluster, id_, endpoint, msgspec.structs.replace(attachment, boot_id=cluster.boot_id)
             )
@@ -121,14 +159,18 @@ async def resume_after_boot(cluster: Cluster) -> None:
 def count_undrained_endpoints(tables: Tables) -> int:
     """Count the local endpoints that must be detached before this host is drained.
 
-    Endpoints that connect the host itself to a Kubernetes network do not count.
+    The host's own endpoints do not count if they stay without containers.
     """
-    own = (tables.endpoints[id_] for id_ in tables.attachments.host_access() if id_ in tables.endpoints)
-    return len(tables.attachments) - sum(_is_kept_without_containers(tables, each.network) for each in own)
+    own = tables.attachments.host_access() & tables.endpoints.keys()
+    return len(tables.attachments) - sum(_is_kept_without_containers(tables, id_) for id_ in own)
 
 
-def _is_kept_without_containers(tables: Tables, network_id: NetworkId) -> bool:
-    """Return whether this host keeps its --host-access endpoint on a network even without containers."""
+def _is_kept_without_containers(tables: Tables, id_: EndpointId) -> bool:
+    return is_lasting(tables, id_) or _is_on_every_host(tables, tables.endpoints[id_].network)
+
+
+def _is_on_every_host(tables: Tables, network_id: NetworkId) -> bool:
+    """Return whether all hosts have an endpoint on a network, even those without containers."""
     network = tables.networks.get(network_id)
     return network is not None and is_kubernetes(network) and not network.removing
 
@@ -162,8 +204,8 @@ async def _rewrite_records(
     )
 
 
-def _find_host_endpoint(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]:
-    """Return this host's --host-access endpoint on a network, or None, and a flag.
+def find_host_endpoint(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]:
+    """Return this host's own endpoint on a network, or None, and a flag.
 
     The flag is true if another local endpoint of the network exists or is being attached.
     """

@@ -29,7 +29,7 @@ def failed_ops_of_endpoint(
     if not failures:
         return
     bridge = names.bridge(network.id)
-    devices = {attachment.host_if, bridge, names.vxlan(network.id)}
+    devices = {attachment.host_if, attachment.peer_if, bridge, names.vxlan(network.id)}
     for op, error in failures.items():
         guards = isinstance(op, ops.SetFirewall) or (
             isinstance(op, ops.PutElement) and op.device in ("", attachment.host_if)

@@ -14,7 +14,7 @@ from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.records import local_endpoint_record, next_record_version
 from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest
 from meshd.features.networks import networks
-from meshd.model import Body, EndpointId, Item, Kind, text_ip, text_mac
+from meshd.model import HOST_NETNS, Body, EndpointId, Item, Kind, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.eventlog import endpoint_event_fields
 from meshd.system.agent.tables import Tables
@@ -27,7 +27,7 @@ def require_matching_endpoint(
     endpoint = tables.endpoints[there]
     attachment = tables.attachments[there]
     request = wanted.request
-    here = f"{request.ifname} of this namespace is"
+    here = "this host is" if request.netns.cookie == HOST_NETNS else f"{request.ifname} of this namespace is"
     if wanted.owner and attachment.owner != wanted.owner:
         whose = attachment.owner or f"endpoint {endpoint.name}, created by meshctl attach"
         raise InUse(f"{here} already attached: {whose}", "detach it first", [there])
@@ -54,7 +54,7 @@ def require_matching_endpoint(
         f"{key} is {is_ or 'none'}, not {want}" for key, (want, is_) in asked.items() if want and want != is_
     ]
     if differing:
-        what = f"{here} already attached to network {request.network}: {'; '.join(differing)}"
+        what = f"{here} already attached to network {tables.network_name(network.id)}: {'; '.join(differing)}"
         raise InUse(what, "detach it first to change these settings", [there])
     return AttachedEndpoint(there, endpoint, attachment, network, created=False)
 

@@ -24,6 +24,8 @@ EndpointName = Annotated[
         description="1 to 63 of A-Z, a-z, 0-9, '_', '.' and '-', starting with a letter or digit",
     ),
 ]
+Aliases = Annotated[tuple[EndpointName, ...], msgspec.Meta(max_length=64)]
+RequestedIps = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=2)]
 Ifname = Annotated[
     str,
     msgspec.Meta(
@@ -62,8 +64,8 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     netns: Netns
     ifname: Ifname = "eth0"
     name: EndpointName | None = None
-    aliases: Annotated[tuple[EndpointName, ...], msgspec.Meta(max_length=64)] = ()
-    ips: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=2)] = ()
+    aliases: Aliases = ()
+    ips: RequestedIps = ()
     mac: Annotated[str, msgspec.Meta(max_length=17)] | None = None
     published: tuple[Text, ...] = ()  # ports to publish; publish.read limits how many
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()

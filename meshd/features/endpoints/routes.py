@@ -6,7 +6,7 @@ from meshd import shell
 from meshd.core.state.attachments import is_wireguard_client
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.dns.server import Resolver
-from meshd.features.endpoints import views
+from meshd.features.endpoints import hostaccess, views
 from meshd.features.endpoints.attach import attach
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach, find_endpoint_by_hex_id
@@ -120,7 +120,9 @@ async def _wait_for_endpoint(
 async def _detach(ctx: EndpointContext, call: RequestContext) -> RemovedShape:
     """Remove an endpoint of this host.
 
-    If it does not exist, the request succeeds with `removed` false."""
+    If it does not exist, the request succeeds with `removed` false. It does so too for a host's lasting
+    endpoint on a --host-access network, which then stays until the host's last container there is detached.
+    """
     try:
         endpoint_id = find_endpoint_by_hex_id(ctx.cluster, call.path_value)
     except NotFound:
@@ -135,6 +137,8 @@ async def _detach(ctx: EndpointContext, call: RequestContext) -> RemovedShape:
             "nothing was changed",
             shell.meshctl("client", "rm", network, endpoint.name),
         )
+    if hostaccess.is_lasting(ctx.cluster, endpoint_id):
+        return RemovedShape(await hostaccess.detach_lasting(ctx, endpoint_id))
     return RemovedShape(await detach(ctx, endpoint_id))
 
 

@@ -75,6 +75,7 @@ class Ends:
         self._backends = services.backend_ids()
         self._holders: dict[tuple[NetworkId | None, bytes], bytes] = {}  # the id of an endpoint or a service
         self._host_at: dict[bytes, HostId] = {}
+        self._own_names: dict[HostId, list[str]] = defaultdict(list)  # those of each host's own endpoints
         self._subnets: dict[NetworkId, list[tuple[bytes, bytes]]] = defaultdict(list)
         self._publishers: dict[HostId, list[EndpointId]] = defaultdict(list)
         self._lan_addresses: set[bytes] = set()
@@ -94,6 +95,8 @@ class Ends:
             }
             for ip in endpoint.ips:
                 self._holders[endpoint.network, ip] = self._holders[None, ip] = id_
+            if endpoint.ifname == names.host(endpoint.network):
+                self._own_names[endpoint.host] += [*name_and_aliases(endpoint), *map(text_ip, endpoint.ips)]
             if endpoint.published:
                 self._publishers[endpoint.host].append(id_)
         for id_, service in self._services.items():
@@ -191,7 +194,8 @@ class Ends:
             return self.describe_endpoint(id_, self.endpoints[id_])
         name = self._host_names.get(id_, text_id(id_)[:8])
         addresses = [text_ip(ip) for ip, host in self._host_at.items() if host == id_]
-        return End(Party("host", name, hosts=(name,)), frozenset([name.lower(), *addresses]), id=id_)
+        known_as = frozenset([name.lower(), *addresses, *self._own_names.get(id_, ())])
+        return End(Party("host", name, hosts=(name,)), known_as, id=id_)
 
     def describe_endpoint(self, id_: EndpointId, endpoint: Endpoint) -> End:
         """Describe an endpoint, which may have ended."""

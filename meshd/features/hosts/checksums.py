@@ -3,9 +3,9 @@
 Some NICs and hypervisors compute checksums inside a tunnel incorrectly. Pings then pass, but TCP and UDP do
 not.
 
-The test needs an overlay on which two hosts have addresses of their own (--host-access), because meshd does
-not probe containers. This host sends a UDP packet to a closed port on the other host, whose kernel replies
-"port unreachable" only if the checksum is right.
+The test needs an overlay on which two hosts have addresses of their own, because meshd does not probe
+containers. This host sends a UDP packet to a closed port on the other host, whose kernel replies "port
+unreachable" only if the checksum is right.
 
 If no reply comes, a control packet that bypasses offload shows whether the path is simply blocked. Over IPv4
 the control packet has no checksum, so the test covers the whole path. IPv6 requires a checksum, so this
@@ -91,7 +91,7 @@ class ChecksumOffloadTester:
         """Return one line that lists the hosts by the result of their checksum test."""
         tried = {each: self._hosts(each, name) for each in ("wrong", "right", "untested")}
         if not self._found:
-            return "no network with --host-access has endpoints both here and on another live host"
+            return "this host and another live host have no addresses of their own on one overlay"
         words = {"wrong": "wrong at", "right": "right at", "untested": "no answer from"}
         return "; ".join(
             f"{words[each]} {text_first(hosts, OFFLOAD_HOSTS_NAMED)}"
@@ -110,7 +110,7 @@ def _paths_to_test(tables: Tables) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
     """Yield each live peer and IP version to test, with the two hosts' --host-access addresses."""
     alive = set(tables.alive()) - {tables.me}
     for id_, network in tables.networks.items():
-        if network.driver != "overlay" or not network.host_access:
+        if network.driver != "overlay" or not tables.attachments.host_access():
             continue
         mine = _host_access_addresses(tables, id_, tables.me)
         for host in sorted(alive & tables.endpoints.count_by_host(id_).keys()) if mine else ():

@@ -29,7 +29,7 @@ from meshd.core.state.networks.encrypted import is_encrypted, max_tunnel_packet_
 from meshd.core.state.pathcheck import PathMtuLimit, direct_path_limit, relayed_path_mtu_limit
 from meshd.errors import KernelError
 from meshd.features.hosts.pathlimits import PathMtuEnforcer
-from meshd.model import HostId, NetworkId, Service
+from meshd.model import Endpoint, HostId, NetworkId, Service
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import RecordUpdate
@@ -91,6 +91,9 @@ class PathMtuAdjuster:
         """Clamp a new endpoint behind a narrow path before its first connection."""
         if self._limits.limits:
             self._limits.update(update.key.id)
+            changed = update.body or update.former
+            if isinstance(changed, Endpoint) and changed.ifname == names.host(changed.network):
+                self._wake.set()  # the routes into a network use the host's own device while it has one
         endpoint = self._cluster.endpoints.get(update.key.id)
         if endpoint is not None and endpoint.host == self._cluster.me and endpoint.network not in self._used:
             self._wake.set()

@@ -120,7 +120,7 @@ class PathMtuEnforcer:
             if not limit.refuses_oversized_packets or id_ not in self._served.networks:
                 continue
             network = cluster.networks[id_]
-            hosted = network.host_access and not network.internal
+            hosted = not cluster.attachments.host_access().isdisjoint(cluster.endpoints.at(id_, cluster.me))
             device = names.host(id_) if hosted else names.bridge(id_)
             is_closed = network.internal or not all(subnet.gateway for subnet in network.subnets)
             table = NAME_TABLE if is_closed and not hosted else LOCAL_TABLE

@@ -50,11 +50,12 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
             by_host = Counter(cluster.endpoints[id_].host for id_ in users)
             total = len(users)
             told = ", ".join(_describe_hosts_using(cluster, by_host))
-            raise InUse(
-                f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}",
-                f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
-                users,
-            )
+            what = f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}"
+            hint = f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them"
+            if not cluster.has_containers(item.id):
+                what = f"network {name} is still attached to {cluster.host_names(by_host)}"
+                hint = f"there, run: {shell.meshctl('detach', name, '--host')}"
+            raise InUse(what, hint, users)
         tombstone = (
             _build_tombstone(item) if networks.is_host_local(item) else _removal_tombstone(cluster, item)
         )

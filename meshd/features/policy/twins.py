@@ -78,6 +78,8 @@ def why_unmergeable(
         return "it is being removed, but still has endpoints"
     if tables.has_containers(pair.twin):
         return "both have endpoints"
+    if _has_attached_hosts(tables, pair.twin):
+        return "a host is attached to it"
     if setting := twins.protection_only_in_twin(twin, keeper):
         return f"it is {setting}, and {keeper.name} is not"
     if _may_have_stopped_containers(tables, pair):
@@ -101,6 +103,11 @@ def why_unmergeable(
     if away := twins.address_owners(tables, pair.twin).difference(tables.alive()):
         return f"it may have endpoints on {tables.host_names(away)} (unreachable)"
     return ""
+
+
+def _has_attached_hosts(tables: Tables, twin: NetworkId) -> bool:
+    """Return whether a twin without containers has an endpoint from `meshctl attach --host`."""
+    return bool(tables.endpoints.hosts_on_network(twin)) and not tables.networks[twin].host_access
 
 
 def _operator_services(services: Iterable[Service]) -> list[Service]:
@@ -153,7 +160,7 @@ def _unmerged_twin_alarm(tables: Tables, pair: TwinPair, why: str) -> Alarm:
     shown = tables.networks.display_name(pair.twin)
     summary = f"two networks are called {name}, and {shown} is not merged into {name}"
     summary += f": {why}" if why else " yet"
-    if tables.has_containers(pair.twin):
+    if tables.has_containers(pair.twin) or _has_attached_hosts(tables, pair.twin):
         hint = f"their endpoints cannot reach each other, so move those of {shown} to {name}; to list them"
         remedy = shell.meshctl("endpoint", "ls", "--network", text_id(pair.twin))
     else:

@@ -20,6 +20,7 @@ from meshd.errors import KernelError
 from meshd.features.diagnose.context import CLOCK, DoctorContext
 from meshd.features.diagnose.doctor import collisions, flushes, hostsettings, hostsurvey, kubernetes, managers
 from meshd.features.diagnose.trace import paused
+from meshd.features.endpoints import hostchecks
 from meshd.features.hosts import queries
 from meshd.features.hosts.health import collect_alarms
 from meshd.features.hosts.mtuwatch import MtuWatch
@@ -209,6 +210,7 @@ async def run_local_checks(doctor: DoctorContext) -> list[Finding]:
     found += await hostsurvey.check_host_reachability(cluster)
     found += await cluster.reconciler.in_kernel_thread(collisions.find_rule_collisions)
     found += await check_lan_gateways(cluster)
+    found += await hostchecks.doctor_findings(cluster)
     found += await paused.paused_container_findings(cluster)
     found += [*await check_clock_and_tcp(cluster), *status_warning_findings(cluster, mtu_watch)]
     found += kubernetes.run_node_checks(cluster)

@@ -9,7 +9,15 @@ from meshd.core.state import pods
 from meshd.core.state.compose import identity_from_labels
 from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.requests import Ends, Replica, TraceRequest
-from meshd.features.diagnose.trace import backends, kubeservices, policy, published, services, targets
+from meshd.features.diagnose.trace import (
+    backends,
+    hostnames,
+    kubeservices,
+    policy,
+    published,
+    services,
+    targets,
+)
 from meshd.features.diagnose.trace.targets import (
     ResolvedTrace,
     endpoint_as_path_end,
@@ -152,6 +160,7 @@ def _dns_name(trace: ResolvedTrace, name: str) -> str:
     network = trace.cluster.networks.get(trace.network or b"")
     if (
         "/" in name
+        or hostnames.source_host_endpoint(trace)
         or network is None
         or not meshd_assigns_all_addresses(network)
         or pods.namespace_of(trace.source.name)

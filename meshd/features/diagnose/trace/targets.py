@@ -251,7 +251,17 @@ async def _resolve_external_source(context: TraceContext, request: TraceRequest)
         for network in cluster.networks.values():
             if warning := second_address_warning(network, client):
                 hint += f"; {warning.detail}: {warning.remedy}"
-    raise NotFound(f"no endpoint {request.source[:80]!r}", removal_hint or hint)
+    raise NotFound(f"no endpoint {request.source[:80]!r}", _host_hint(cluster, name) or removal_hint or hint)
+
+
+def _host_hint(tables: Tables, name: str) -> str:
+    """Say how a host becomes the end of a trace, or return "" if no host has this name."""
+    if all(each.facts.name != name for each in tables.members.values()):
+        return ""
+    return (
+        f"{name} is a host; to put it on a network, run there: meshctl attach NETWORK --host. "
+        "If it is attached under another name, meshctl endpoint ls shows that name"
+    )
 
 
 def host_addresses(tables: Tables, host: HostId) -> list[str]:
@@ -284,7 +294,9 @@ async def hosts_with_address(context: TraceContext, address: str, *, ask: bool =
 
 def _unknown_target_error(cluster: Cluster, source: End, text: str) -> NotFound:
     hint = (
-        _removed_endpoint_hint(cluster.events, text) or "meshctl endpoint ls lists them; or give an address"
+        _host_hint(cluster, text)
+        or _removed_endpoint_hint(cluster.events, text)
+        or "meshctl endpoint ls lists them; or give an address"
     )
     if "." in text and source.host != cluster.me.hex():
         hint += f". A DNS name is resolved only as root on {source.host_name}: "

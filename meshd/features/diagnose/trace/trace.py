@@ -33,6 +33,7 @@ from meshd.features.diagnose.trace import (
     absent,
     clients,
     collect,
+    hostnames,
     kubeservices,
     lanaddress,
     lookup,
@@ -52,6 +53,9 @@ async def diagnose(context: TraceContext, request: TraceRequest) -> Verdict:
     if request.lookup is not None and targets.parse_packed_address(request.target) is None:
         raise BadRequest("to: with a lookup, this must be the resolver's address")
     trace = await targets.resolve_trace_request(context, request)
+    own = hostnames.source_host_endpoint(trace)
+    if request.lookup is not None and own is not None:
+        return faults.build_verdict([await hostnames.lookup_fault(trace, own, request.lookup)])
     if request.lookup is not None:
         return faults.build_verdict([await lookup.diagnose(trace, request.lookup)])
     if (
@@ -80,6 +84,8 @@ async def diagnose(context: TraceContext, request: TraceRequest) -> Verdict:
         findings += await policy.diagnose(trace)
     if not most_likely_fault(findings):
         findings += await _examine_paths(trace, ingress, answered=answered)
+    if own is not None and answered and targets.parse_packed_address(request.target) is None:
+        findings.append(await hostnames.name_step(trace, own))
     backend_ids = ingress.publisher.endpoints if ingress and ingress.publisher else []
     if trace.service and not services.active_backends(trace):
         backend_ids = [each.id for each in trace.backends]

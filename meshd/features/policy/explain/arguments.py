@@ -27,6 +27,7 @@ from meshd.features.policy.model.selectors import (
     prefix_of,
 )
 from meshd.features.policy.model.unmatched import (
+    host_name_hint,
     internet_name_clash_note,
     no_match_message,
     selector_mistake_hint,
@@ -95,7 +96,7 @@ def unmatched_selector_notes(
         ends = [*map(parse_selector, (first.source, first.destination))]
         return internet_name_clash_note(ends, endpoints, services) + [
             f"{no_match_message(network_name, [each])}, so this allows only endpoints "
-            f"that start later{selector_mistake_hint(each)}"
+            f"that start later{host_name_hint(each, endpoints) or selector_mistake_hint(each)}"
             for each in unmatched_selectors(ends, endpoints, services)
         ]
     # The isolation of a service has two selectors, and it is enough that one of them matches.
@@ -103,7 +104,8 @@ def unmatched_selector_notes(
     if unmatched_selectors(selectors, endpoints, {}) != selectors:
         return []
     later = "so this isolates only endpoints that start later"
-    return [f"{no_match_message(network_name, selectors)}, {later}{selector_mistake_hint(selectors[0])}"]
+    hint = host_name_hint(selectors[0], endpoints) or selector_mistake_hint(selectors[0])
+    return [f"{no_match_message(network_name, selectors)}, {later}{hint}"]
 
 
 def _resolve_node_selector(selector: Selector, snapshots: Collection[PolicySnapshot]) -> Selector:

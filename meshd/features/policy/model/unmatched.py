@@ -3,6 +3,7 @@
 from collections.abc import Container, Iterable, Mapping
 
 from meshd.core.state import compose
+from meshd.core.state.names import name_and_aliases
 from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
 from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import (
@@ -13,7 +14,7 @@ from meshd.features.policy.model.selectors import (
     SelectorIndex,
     SelectorKind,
 )
-from meshd.model import Endpoint
+from meshd.model import Endpoint, text_ip
 
 BY_IDENTITY = (SelectorKind.LABELS, SelectorKind.NAME, SelectorKind.NAME_OR_SERVICE)
 
@@ -69,6 +70,17 @@ def kubernetes_service_hint(name: str) -> str:
     match name.split("."):
         case [service, namespace, "svc"] | [service, namespace, "svc", *_, "local"]:
             return f"give the Service's ClusterIP instead: kubectl -n {namespace} get service {service}"
+    return ""
+
+
+def host_name_hint(selector: Selector, endpoints: Iterable[Endpoint]) -> str:
+    """Return "; " and a tip if a selector has the name of a host's own endpoint, or else ""."""
+    for each in endpoints if selector.form in BY_IDENTITY else ():
+        if peer_from_endpoint(each).role is PeerRole.HOST and selector.value in name_and_aliases(each):
+            return (
+                f"; {selector.value} is a host, which cannot be isolated; "
+                f"in a rule, write host for all hosts, or {text_ip(each.ips[0])} for this one"
+            )
     return ""
 
 

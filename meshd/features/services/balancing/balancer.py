@@ -55,7 +55,7 @@ class Balancer:
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._routed_for: dict[EndpointId, set[ServiceId]] = {}
         self._udp: dict[tuple[ServiceId, bool], flows.Targets] = {}  # the flag is true for published ports
-        self._own: dict[NetworkId, EndpointId] = {}  # this host's --host-access endpoints
+        self._own: dict[NetworkId, EndpointId] = {}  # the endpoints of this host itself
         self._hosts: Collection[HostId] = ()
         self._entry_hosts: Set[HostId] = frozenset()  # the hosts that may forward clients to local backends
 
@@ -116,7 +116,10 @@ class Balancer:
         """
         after = self._endpoints.get(id_)
         if (before is not None and before.host == self._me) or (after is not None and after.host == self._me):
+            own = {*self._own}
             self._put_local_endpoint(id_, after)
+            for network in own ^ self._own.keys():
+                self._follow_host_endpoint(network)
         if (
             id_ in self._routed_for
             and before is not None
@@ -128,6 +131,14 @@ class Balancer:
                 self.gone.update(before.ips)
         if after is not None and self.gone:
             self.gone.difference_update(after.ips)
+
+    def _follow_host_endpoint(self, network: NetworkId) -> None:
+        """Update the elements that depend on whether this host has an endpoint of its own on a network."""
+        for local in self._endpoints.at(network, self._me):
+            self._put_local_endpoint(local, self._endpoints[local])
+        for id_, service in self._table.on(network).items():
+            if self._served.services.get(id_) is service:  # otherwise a refresh is due anyway
+                self._put_service_elements(id_, service, self._backends(id_))
 
     def set_hosts(self, hosts: Collection[HostId]) -> None:
         """Set the cluster's hosts, any of which may forward a client to a published service."""
@@ -162,7 +173,9 @@ class Balancer:
         self._internal_routes.put(
             id_, internalroutes.hairpin_routing_rules(service.network) if network.internal else ()
         )
-        found = elements.service_elements(self.rules, service, network, backends)
+        found = elements.service_elements(
+            self.rules, service, network, backends, has_host=service.network in self._own
+        )
         self.rules.put(id_, found | pools.service_pool_elements(self.rules, service, backends))
         for backend in backends:
             if backend.id not in self._routed.get(id_, ()):

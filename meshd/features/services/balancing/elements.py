@@ -41,9 +41,12 @@ def published_port_slots(
 
 
 def service_elements(
-    rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]
+    rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend], *, has_host: bool
 ) -> Elements:
-    """Return the nftables set elements that balance connections to a service over its active backends."""
+    """Return the nftables set elements that balance connections to a service over its active backends.
+
+    ``has_host`` says that this host has an endpoint of its own on the network.
+    """
     bridge = names.bridge(service.network)
     plain = [
         each for each in portranges.parse_skipping_unknown(service.ports) if not uses_slot_pool(service, each)
@@ -56,7 +59,7 @@ def service_elements(
         found[rules.key(f"targets{version}", SERVICES_MAC, ip)] = b""
         found[rules.key(f"addresses{version}", ip)] = b""
         found[rules.key(f"reachable{version}", bridge, ip)] = b""
-        if network.host_access or (network.driver == "bridge" and not network.internal):
+        if has_host or network.host_access or (network.driver == "bridge" and not network.internal):
             found[rules.key(f"from_host{version}", ip)] = b""
         size, ips = assign_hash_slots(backends, version)
         for port in plain:

@@ -1,4 +1,4 @@
-"""Lets the packets of a --host-access network pass another firewall's strict reverse-path rule.
+"""Lets packets pass another firewall's strict reverse-path rule if the host has an endpoint of its own.
 
 Containers' packets arrive on the network's bridge, but the host's route to them uses its own device on that
 network. A strict rule, such as firewalld's default for IPv6, would drop them all. So they carry a mark while
@@ -80,18 +80,22 @@ class HostAccessRouting:
             lambda entry: bool(entry.table & marks.ACCESS), needed_by=[self.ruleset], from_records=False
         )
         self._needed = False  # whether another firewall has a strict reverse-path rule that uses the mark
+        self._in_use = False  # whether the last check has looked for such a rule
         self._marked: set[NetworkId] = set()
 
     def endpoint_changed(self) -> None:
         """Mark a new network's packets without waiting for the next check."""
-        if self._needed and self._networks_to_mark() != self._marked:
+        if not self._in_use and self._networks():
+            self._cluster.tasks.background(self.check)
+        elif self._needed and self._networks_to_mark() != self._marked:
             self._cluster.tasks.background(self._update_marks_and_routes)
 
     async def check(self) -> None:
         """Follow changes to the other firewalls. Raises KernelError."""
         cluster = self._cluster
-        in_use = any(each.host_access and each.driver == "overlay" for each in cluster.networks.values())
-        self._needed = in_use and await cluster.reconciler.in_kernel_thread(
+        overlays = (each for each in cluster.networks.values() if each.driver == "overlay")
+        self._in_use = bool(self._networks()) or any(each.host_access for each in overlays)
+        self._needed = self._in_use and await cluster.reconciler.in_kernel_thread(
             lambda: _has_marked_rpfilter_rule(cluster.kernel.openings.firewalls())
         )
         await self._update_marks_and_routes()

@@ -1,0 +1,139 @@
+"""`meshctl attach --host`: gives this host a lasting endpoint on an overlay.
+
+The endpoint is the one that --host-access creates (hostaccess.py). hostguard.py limits what reaches the host
+through it, and hostchecks.py tells the operator what does.
+"""
+
+from typing import Annotated
+
+import msgspec
+
+from meshd import shell
+from meshd.core.plan import names
+from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.errors import BadRequest, Conflict
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints import hostaccess, hostchecks
+from meshd.features.endpoints.attach import attach
+from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.reclaim import reclaim_and_retry
+from meshd.features.endpoints.request import (
+    Aliases,
+    AttachedEndpoint,
+    AttachRequest,
+    CheckedRequest,
+    EndpointName,
+    Netns,
+    RequestedIps,
+)
+from meshd.features.endpoints.views import EndpointDescriber, EndpointShape
+from meshd.features.networks import networks
+from meshd.model import HOST_NETNS, Network, NetworkId, text_first
+from meshd.system.agent.hooks import OK
+from meshd.system.agent.tables import Tables
+from meshd.system.http.route import CreateResult, RequestContext, Route
+
+CLIENTS_NAMED = 3
+UNCHANGED = "; nothing was changed"
+
+
+class HostAttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The body of POST /v1/host-endpoints. By default, the endpoint has the host's name."""
+
+    network: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+    name: EndpointName | None = None
+    aliases: Aliases = ()
+    ips: RequestedIps = ()
+
+
+class HostEndpointShape(EndpointShape, frozen=True):
+    """A host's own endpoint.
+
+    ``listening`` has the ports, such as "22/tcp", on which the host's programs now accept traffic for the
+    endpoint's addresses. ``warnings`` says what may keep the endpoint from working as expected.
+    """
+
+    listening: list[str]
+    warnings: list[str]
+
+
+async def attach_host(ctx: EndpointContext, request: HostAttachRequest) -> AttachedEndpoint:
+    """Give this host a lasting endpoint, or return the one that it has. Raises as ``attach`` does."""
+    cluster = ctx.cluster
+    network = networks.find_by_name_or_id(cluster, request.network)
+    facts = networks.settings_from_record(network)
+    _check_supports_hosts(facts)
+    async with cluster.locks.host_access_lock(network.id):
+        mine, _ = hostaccess.find_host_endpoint(cluster, network.id)
+        name = request.name
+        aliases = request.aliases
+        if mine is None:
+            _check_has_no_clients(cluster, network.id)
+            name = name or hostaccess.host_endpoint_name(cluster)
+        elif not hostaccess.is_lasting(cluster, mine):  # only its addresses must match the request
+            name = None
+            aliases = ()
+        wanted = AttachRequest(
+            network.id.hex(), Netns(HOST_NETNS), names.host(network.id), name, aliases, request.ips
+        )
+        found = await attach(ctx, CheckedRequest(wanted, mac=None, published=(), allow=()))
+        if not hostaccess.is_lasting(cluster, found.id):
+            await hostaccess.make_lasting(cluster, found.id, request.name, request.aliases)
+            found = found._replace(endpoint=cluster.endpoints[found.id])
+    return found
+
+
+def _check_supports_hosts(network: Network) -> None:
+    """Raise BadRequest unless a host can be attached to the network."""
+    if network.driver in LAN_DRIVERS:
+        problem = f"it has the driver {network.driver}"
+        hint = "the host reaches other hosts' endpoints over the LAN, and its own with --host-access"
+    elif network.driver != "overlay":
+        problem = f"it is a {network.driver} network, whose endpoints this host already reaches"
+        hint = "name an overlay network"
+    elif network.internal:
+        problem = "it is internal, which keeps its endpoints from all hosts"
+        hint = "add the containers that the host must reach to a second network, and attach the host to that"
+    elif is_kubernetes(network):
+        problem = "it is a Kubernetes network, on which every host already has a lasting address"
+        hint = f"{shell.meshctl('endpoint', 'ls', '--network', network.name)} lists them"
+    else:
+        return
+    raise BadRequest(f"a host cannot be attached to network {network.name}: {problem}{UNCHANGED}", hint)
+
+
+def _check_has_no_clients(tables: Tables, network: NetworkId) -> None:
+    """Raise Conflict if the network has WireGuard clients, which must reach no host."""
+    endpoints = (tables.endpoints[id_] for id_ in tables.endpoints.on(network))
+    if clients := sorted(each.name for each in endpoints if each.ifname == CLIENT_IFNAME):
+        name = tables.network_name(network)
+        raise Conflict(
+            f"network {name} has WireGuard clients ({text_first(clients, CLIENTS_NAMED)}), "
+            f"which must not reach a host{UNCHANGED}",
+            "add the containers that the host must reach to a second network, and attach the host to that; "
+            f"or remove the clients: {shell.meshctl('client', 'rm', name, clients[0])}",
+        )
+
+
+async def _attach_host(
+    ctx: EndpointContext, resolver: Resolver, call: RequestContext, body: HostAttachRequest
+) -> CreateResult[HostEndpointShape]:
+    """Give this host an endpoint of its own on an overlay network.
+
+    The endpoint survives reboots, and lasts until DELETE /v1/endpoints/{endpoint} removes it.
+    """
+    cluster = ctx.cluster
+    found = await reclaim_and_retry(ctx, lambda: attach_host(ctx, body))
+    shown = EndpointDescriber(cluster, resolver).show(found.id, found.endpoint)
+    resolver.directory.publish([found.id])  # or else the host's resolver might cache a negative answer
+    warnings = [*found.warnings]
+    if (lookup := await hostchecks.check_names(cluster, found.endpoint)).state != OK:
+        warnings.append(f"{lookup.detail}; run: {lookup.remedy}" if lookup.remedy else lookup.detail)
+    listening = await hostchecks.listening_ports(cluster, found.endpoint)
+    shape = HostEndpointShape(**msgspec.structs.asdict(shown), listening=listening, warnings=warnings)
+    return CreateResult(shape, found.created)
+
+
+ROUTES = (Route("POST", "/v1/host-endpoints", _attach_host, "attach"),)

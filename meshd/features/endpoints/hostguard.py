@@ -1,0 +1,115 @@
+"""Limits what reaches a host through its endpoint from `meshctl attach --host`: table ``bridge meshd_host``.
+
+WireGuard clients must reach no host. `attach --host` and `client add` refuse each other, but a network can
+get both anyway: at the same moment, during a partition, or from a member with release 0.2.2161 or earlier.
+So the attached host drops the clients' packets itself. The reconciler writes these elements before a client's
+FDB entry, without which the bridge accepts none of its frames.
+
+The endpoint also accepts packets only for its own addresses. Otherwise a container on any host could use it
+as a router to this host's other addresses and LAN. Networks with --host-access have neither limit.
+"""
+
+from collections.abc import Iterator
+
+from meshd import shell
+from meshd.alarms import AlarmKind
+from meshd.core.plan import names
+from meshd.core.plan.elements import SetSpec, set_name_for_ip
+from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.core.state.store import Change
+from meshd.model import Endpoint, EndpointId, Kind, NetworkId, text_first
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks, PeriodicJob
+
+ALARM = AlarmKind("client-beside-host", check="clients")
+CLIENTS_NAMED = 3
+
+_SETS = {
+    "macs": SetSpec("bridge", ("ether_addr",)),
+    "own4": SetSpec("bridge", ("ether_addr", "ipv4_addr")),
+    "own6": SetSpec("bridge", ("ether_addr", "ipv6_addr")),
+    "clients4": SetSpec("bridge", ("ipv4_addr",)),
+    "clients6": SetSpec("bridge", ("ipv6_addr",)),
+}
+# The chain runs before services readdress frames, and before br_netfilter translates published ports.
+_CHAINS = """\
+	chain m_prerouting {
+		type filter hook prerouting priority filter + 5; policy accept;
+		ether daddr @m_macs goto m_to_host
+	}
+
+	chain m_to_host {
+		ip saddr @m_clients4 drop
+		ip6 saddr @m_clients6 drop
+		ether daddr . ip daddr @m_own4 accept
+		ether daddr . ip6 daddr @m_own6 accept
+		ip6 daddr fe80::/64 accept
+		ether type != arp drop
+	}
+"""
+
+
+class HostGuard:
+    """Keeps the table's set elements, and reports the clients that it blocks."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.ruleset = Ruleset("host", _SETS, {"bridge": _CHAINS})
+        self._own: dict[EndpointId, Endpoint] = {}
+        self._clients: dict[EndpointId, Endpoint] = {}  # those of all hosts
+        self._guarded: set[NetworkId] = set()
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Follow the endpoints of this host and of clients."""
+        yield Hooks(
+            index={Kind.ENDPOINT: self._index_endpoint, Kind.NETWORK: lambda _: self._update_elements()},
+            rulesets=[self.ruleset],
+            jobs=[PeriodicJob(self.update_alarm)],
+        )
+
+    def _index_endpoint(self, change: Change) -> None:
+        id_ = change.key.id
+        endpoint = change.body
+        changed = self._own.pop(id_, None) or self._clients.pop(id_, None)
+        if isinstance(endpoint, Endpoint):
+            if endpoint.ifname == CLIENT_IFNAME:
+                changed = self._clients[id_] = endpoint
+            elif endpoint.host == self._cluster.me and endpoint.ifname == names.host(endpoint.network):
+                changed = self._own[id_] = endpoint
+        if changed:
+            self._update_elements()
+
+    def _update_elements(self) -> None:
+        if not (self._own or self._guarded):
+            return
+        rules = self.ruleset
+        networks = self._cluster.networks
+        self._guarded = set()
+        keys = []
+        for own in self._own.values():
+            if own.network not in networks or not networks[own.network].host_access:
+                self._guarded.add(own.network)
+                keys.append(rules.key("macs", own.mac))
+                keys += [rules.key(set_name_for_ip("own", ip), own.mac, ip) for ip in own.ips]
+        keys += [rules.key(set_name_for_ip("clients", ip), ip) for each in self._blocked() for ip in each.ips]
+        rules.put(None, dict.fromkeys(keys, b""))
+
+    def _blocked(self) -> list[Endpoint]:
+        return [each for each in self._clients.values() if each.network in self._guarded]
+
+    def update_alarm(self) -> None:
+        """Report the clients on this host's networks, since only its firewall keeps them out."""
+        cluster = self._cluster
+        if not (blocked := self._blocked()):
+            cluster.alarms.clear(ALARM)
+            return
+        network = min(each.network for each in blocked)
+        name = cluster.network_name(network)
+        clients = sorted(each.name for each in blocked if each.network == network)
+        summary = (
+            f"this host is attached to network {name}, which also has WireGuard clients "
+            f"({text_first(clients, CLIENTS_NAMED)}); meshd's firewall keeps them from this host"
+        )
+        remedy = shell.meshctl("detach", name, "--host")
+        cluster.alarms.report(ALARM(summary, "remove the clients, or run", remedy=remedy))
