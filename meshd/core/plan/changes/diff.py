@@ -20,6 +20,7 @@ from meshd.core.plan.changes.rowevents import fdb_recreation_ops
 from meshd.core.plan.objects import (
     BROADCAST,
     CONTAINER_DEVICE_KINDS,
+    Addr,
     FdbKey,
     FdbTarget,
     KernelObjects,
@@ -58,7 +59,14 @@ def diff(
     loss = _EntryLossPredictor(desired, actual)
     todo: list[Op] = [*_firewall_ops(desired, actual)]
     todo += [ops.RenameLink(old, new) for old, new in renamed.items()]
-    todo += [*_link_ops(desired, actual, loss), *_address_and_route_ops(desired, actual, loss)]
+    todo += _link_ops(desired, actual, loss)
+    if outdated := _addresses_with_old_prefix(desired, actual, loss):
+        actual = _without_addresses(actual, outdated, desired)
+    # A device cannot have an IPv6 address with two prefixes, so the old one must go first. An IPv4 address
+    # must go last, because the kernel deletes a device's routes and neighbour entries with its last one.
+    todo += [ops.DelAddr(each) for each in outdated if len(each.ip) == 16]
+    todo += _address_and_route_ops(desired, actual, loss)
+    todo += [ops.DelAddr(each) for each in outdated if len(each.ip) == 4]
     if in_bulk and len(desired.fdb) >= MANY_ROWS and not (actual.fdb or actual.neigh or loss.absent):
         todo.append(ops.PutFdbNeighBatch(desired.fdb, desired.neigh))
     else:
@@ -157,6 +165,26 @@ def _link_ops(desired: KernelObjects, actual: KernelObjects, loss: _EntryLossPre
             yield ops.RemakeLink(want, why)
         elif have.master in loss.remade or differing_fields(want, have):
             yield ops.PutLink(want)
+
+
+def _addresses_with_old_prefix(
+    desired: KernelObjects, actual: KernelObjects, loss: _EntryLossPredictor
+) -> list[Addr]:
+    """Return the addresses that need another prefix, as a gateway does when its host joins the network."""
+    wanted = {(each.dev, each.ip) for each in desired.addrs if each.dev not in loss.remade}
+    return sorted(
+        each for each in actual.addrs.keys() - desired.addrs.keys() if (each.dev, each.ip) in wanted
+    )
+
+
+def _without_addresses(actual: KernelObjects, deleted: list[Addr], desired: KernelObjects) -> KernelObjects:
+    """Return ``actual`` without some addresses, and without the desired routes that lose their source."""
+    ips = {each.ip for each in deleted}
+    return msgspec.structs.replace(
+        actual,
+        addrs={each: None for each in actual.addrs if each not in deleted},
+        routes={each: None for each in actual.routes if not (each.source in ips and each in desired.routes)},
+    )
 
 
 def _address_and_route_ops(

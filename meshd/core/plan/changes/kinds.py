@@ -44,7 +44,8 @@ def _format_route(route: Route) -> str:
     table = f" table {route.table}" if route.table else ""
     if route.via:
         return f"{text_ip(route.ip)} via {text_ip(route.via)} dev {route.dev}"
-    return f"{text_ip(route.ip)}{to} dev {route.dev}{table} src {text_ip(route.source)}"
+    source = f" src {text_ip(route.source)}" if route.source else ""  # an IPv6 route outlives its source
+    return f"{text_ip(route.ip)}{to} dev {route.dev}{table}{source}"
 
 
 def _format_fdb_key(key: FdbKey) -> str:

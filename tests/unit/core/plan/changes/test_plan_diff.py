@@ -68,6 +68,25 @@ def test_creation_order_is_firewall_devices_addresses_fdb_then_neighbours():
     assert [op.key.where for op in todo[4:7]] == ["self", "master", "master"]
 
 
+@pytest.mark.parametrize("deletions", [False, True])
+def test_address_that_changes_its_prefix_stays_on_the_device_and_keeps_its_routes(deletions):
+    v4, v6 = bytes([10, 1, 0, 1]), b"\xfd" + bytes(14) + b"\1"
+    route = Route(BRIDGE, v6[:15] + b"\0", v6, 64, 255)
+
+    def bridge(bits4, bits6):
+        return KernelObjects(
+            addrs=dict.fromkeys([Addr(BRIDGE, v4, bits4), Addr(BRIDGE, v6, bits6)]), routes={route: None}
+        )
+
+    assert diff(bridge(24, 64), bridge(32, 128), deletions=deletions) == [
+        ops.DelAddr(Addr(BRIDGE, v6, 128)),
+        ops.PutAddr(Addr(BRIDGE, v4, 24)),
+        ops.PutAddr(Addr(BRIDGE, v6, 64)),
+        ops.PutRoute(route),
+        ops.DelAddr(Addr(BRIDGE, v4, 32)),
+    ]
+
+
 def test_lan_bridge_is_deleted_only_on_explicit_removal():
     """The host's own addresses may be on it."""
     have = KernelObjects()
