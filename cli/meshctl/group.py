@@ -144,7 +144,9 @@ def require_exactly_one(command: str, kind: str, given: Mapping[str, object]) ->
     if count == 0:
         raise WrongUsage(f"missing {kind}: {' or '.join(given)}", f"meshctl {command} --help")
     if count > 1:
-        raise WrongUsage(f"{' and '.join(given)} are mutually exclusive", f"meshctl {command} --help")
+        raise WrongUsage(
+            f"{' and '.join(filter(given.get, given))} are mutually exclusive", f"meshctl {command} --help"
+        )
 
 
 def add_output_options(command: click.Command) -> click.Command:

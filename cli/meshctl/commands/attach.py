@@ -28,7 +28,6 @@ from meshctl.table import abbreviate_names
 DEFAULT_NETWORK = "bridge"
 NETWORK_ID_MIN_CHARS = 4  # the shortest prefix of a network id that the daemon accepts
 ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
-HOST_NETNS = 0  # the namespace cookie that the daemon gives the host's own endpoints
 NOT_FOR_HOSTS = {
     "labels": ("--label", "services never select a host, and policy rules call all hosts `host`"),
     "mac": ("--mac", "meshd chooses the host's MAC"),
@@ -124,7 +123,8 @@ def attach(
     is already attached, nothing changes and the existing endpoint is printed.
 
     With --host, this host's programs and the network's endpoints can reach each other, also after a reboot.
-    The endpoint then has the host's name by default, and takes only --name, --alias and --ip.
+    The endpoint then has the host's name by default, and takes only --name, --alias and --ip. Repeat the
+    command to change its name or aliases.
     """
     require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid, "--host": host})
     if host:
@@ -155,16 +155,13 @@ def detach(
     require_exactly_one("detach", "option", selectors)
     client = invocation.client
     if host:
-        endpoint_ids = [
-            each["id"] for each in client.get("endpoints", network=network, netns_cookie=HOST_NETNS)
-        ]
-    elif endpoint is not None:
+        _detach_host(invocation, network)
+        return
+    if endpoint is not None:
         endpoint_ids = _endpoint_ids_by_name(client, network, endpoint)
     else:
         endpoint_ids = endpoint_ids_in_namespace(client, network, namespace_path(netns, pid))
     removed = [each for each in endpoint_ids if remove_endpoint(client, each)]
-    if host and endpoint_ids and not removed:
-        note(f"network {network} has --host-access, so this host keeps its address while it has containers")
     document = {"removed": bool(removed), "endpoints": removed}
     invocation.emit(document, lambda: removed or ["nothing to detach"])
 
@@ -184,11 +181,15 @@ def _attach_host(invocation: Invocation, network: str, options: dict[str, Any]) 
         f"every endpoint on {endpoint['network']} can now reach this host's published ports, and all its "
         f"programs that listen on every address or the new one (at present: {ports})"
     )
-    addresses = " and ".join(each.partition("/")[0] for each in endpoint["ips"])
-    note(
-        f"policy cannot isolate a host; to limit access, filter packets for {addresses} in the host's firewall"
-    )
+    ips = " and ".join(each.partition("/")[0] for each in endpoint["ips"])
+    note(f"policy cannot isolate a host; to limit access, filter packets for {ips} in the host's firewall")
     warn(*endpoint["warnings"])
+
+
+def _detach_host(invocation: Invocation, network: str) -> None:
+    result = invocation.client.delete("host-endpoints", network)
+    kept = f"this host keeps an address on {network} for as long as the network's host access needs it"
+    invocation.emit(result, lambda: result["endpoints"] or [kept if result["kept"] else "nothing to detach"])
 
 
 def attach_namespace(

@@ -86,7 +86,7 @@ def _fetch_cluster_objects(client: Client) -> dict[str, Any]:
     """
     endpoints = [
         {field: each[field] for field in ENDPOINT_FIELDS if each.get(field)}
-        | ({"is_host": True} if each["ifname"] == f"mox{each['network_id'][:8]}" else {})
+        | ({"is_host": True} if each.get("ifname") == f"mox{each.get('network_id', '')[:8]}" else {})
         for each in client.get("endpoints")
     ]
     return {"networks": client.get("networks"), "endpoints": endpoints, "services": client.get("services")}

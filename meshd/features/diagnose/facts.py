@@ -68,7 +68,8 @@ class End(msgspec.Struct, frozen=True):
     """One end of a path.
 
     ``id`` and ``host`` are hex ids, empty if no endpoint has the address. ``host_name`` and ``host_state``
-    are as in `meshctl members`; the state can also be "forgotten".
+    are as in `meshctl members`; the state can also be "forgotten". ``is_host`` is true for a host's own
+    endpoint.
     """
 
     name: str
@@ -78,6 +79,7 @@ class End(msgspec.Struct, frozen=True):
     host: HexId = ""
     host_name: str = ""
     host_state: str = "alive"
+    is_host: bool = False
 
 
 class Interface(msgspec.Struct, frozen=True):
@@ -338,7 +340,11 @@ class PathEvidence(msgspec.Struct, frozen=True):
 
     def seen(self, end: End, flow: str) -> Seen:
         """Return what happened to the group of traced packets named ``flow``, on the host of ``end``."""
-        return self.of(end).seen.get(flow, Seen())
+        seen = self.of(end).seen.get(flow, Seen())
+        if end.is_host and flow.endswith("_bare") and {"port_in", "taken"} <= seen.stages:
+            # A service's backend reaches the host from the bridge itself, and not through the host's port.
+            return msgspec.structs.replace(seen, stages=seen.stages | {"port_out"})
+        return seen
 
     def address_of(self, end: End) -> str:
         """Return an end's address with its prefix length, or "" if it is not in the source's subnet."""

@@ -7,8 +7,8 @@ does not let a parent interface reach its children.
 On a --host-access network, the endpoint exists as long as a local container is on the network: the first
 attach creates it, and the last detach releases it. If either is interrupted, a periodic job catches up.
 
-`meshctl attach --host` (hostattach.py) creates a *lasting* endpoint, which stays until it is detached. On a
---host-access network, its attachment has a mark. On any other network, a host's endpoint is always lasting.
+`meshctl attach --host` (hostattach.py) creates a *lasting* endpoint, which stays until it is detached. Its
+attachment has a mark. Without --host-access, a host's endpoint is lasting even if its mark was lost.
 
 On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
 NodePorts must reach pods from nodes that run none. It outlasts reboots too, as policies may name its address.
@@ -44,7 +44,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
 _UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
-LASTING_OWNER = "host"  # the ``Attachment.owner`` that marks a lasting endpoint on a --host-access network
+LASTING_OWNER = "host"  # the ``Attachment.owner`` that marks a lasting endpoint
 
 
 async def reconcile_endpoint(ctx: EndpointContext, network: Item) -> None:
@@ -92,6 +92,7 @@ async def reconcile_all_endpoints(ctx: EndpointContext) -> None:
     If that fails for a network, the others are still handled, and the first error is then raised.
     """
     cluster = ctx.cluster
+    await resume_after_boot(cluster)  # in case the disk was full at start
     refused: list[MeshdError] = []
     with_access = [id_ for id_, network in cluster.networks.items() if network.host_access]
     removed = cluster.endpoints.networks_of(cluster.me) - cluster.networks.keys()
@@ -113,9 +114,10 @@ def is_lasting(tables: Tables, id_: EndpointId) -> bool:
 
 
 async def make_lasting(cluster: Cluster, id_: EndpointId, name: str | None, aliases: Iterable[str]) -> None:
-    """Mark and name this host's endpoint on a --host-access network. Hold ``host_access_lock``."""
+    """Mark this host's endpoint, and replace its name or aliases if given. Hold ``host_access_lock``."""
     endpoint = cluster.endpoints[id_]
-    named = msgspec.structs.replace(endpoint, name=name or endpoint.name, aliases=(*dict.fromkeys(aliases),))
+    aliases = (*dict.fromkeys(aliases),) or endpoint.aliases
+    named = msgspec.structs.replace(endpoint, name=name or endpoint.name, aliases=aliases)
     marked = msgspec.structs.replace(cluster.attachments[id_], owner=LASTING_OWNER)
     await _rewrite_records(cluster, id_, named, marked)
 
@@ -143,17 +145,16 @@ async def detach_lasting(ctx: EndpointContext, id_: EndpointId) -> bool:
 async def resume_after_boot(cluster: Cluster) -> None:
     """Carry this host's lasting endpoints, and those on Kubernetes networks, over from an earlier boot.
 
-    Call once at start. The reconciler then creates their devices again. Raises Unavailable on a disk error.
+    Call at start. The reconciler then creates their devices again. Raises Unavailable on a disk error.
     """
-    for id_ in [*cluster.attachments.host_access()]:
-        endpoint = cluster.endpoints.get(id_)
-        attachment = cluster.attachments[id_]
-        if endpoint and attachment.boot_id != cluster.boot_id and _is_kept_without_containers(cluster, id_):
-            if not is_lasting(cluster, id_):
-                endpoint = msgspec.structs.replace(endpoint, name=host_endpoint_name(cluster))
-            await _rewrite_records(
-                cluster, id_, endpoint, msgspec.structs.replace(attachment, boot_id=cluster.boot_id)
-            )
+    own = cluster.attachments.host_access() & cluster.endpoints.keys()
+    old = {id_: cluster.endpoints[id_] for id_ in own if cluster.attachments[id_].boot_id != cluster.boot_id}
+    for id_, before in old.items():
+        async with cluster.locks.host_access_lock(before.network):
+            if cluster.endpoints.get(id_) == before and _is_kept_without_containers(cluster, id_):
+                name = before.name if is_lasting(cluster, id_) else host_endpoint_name(cluster)
+                attachment = msgspec.structs.replace(cluster.attachments[id_], boot_id=cluster.boot_id)
+                await _rewrite_records(cluster, id_, msgspec.structs.replace(before, name=name), attachment)
 
 
 def count_undrained_endpoints(tables: Tables) -> int:

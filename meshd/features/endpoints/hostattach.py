@@ -11,6 +11,7 @@ import msgspec
 from meshd import shell
 from meshd.core.plan import names
 from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.core.state.names import name_and_aliases
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import BadRequest, Conflict
@@ -30,7 +31,7 @@ from meshd.features.endpoints.request import (
 )
 from meshd.features.endpoints.views import EndpointDescriber, EndpointShape
 from meshd.features.networks import networks
-from meshd.model import HOST_NETNS, Network, NetworkId, text_first
+from meshd.model import HOST_NETNS, Network, NetworkId, text_first, text_id
 from meshd.system.agent.hooks import OK
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import CreateResult, RequestContext, Route
@@ -59,30 +60,56 @@ class HostEndpointShape(EndpointShape, frozen=True):
     warnings: list[str]
 
 
+class HostDetachedShape(msgspec.Struct, frozen=True):
+    """The result of detaching a host.
+
+    ``endpoints`` has the id of the removed endpoint. ``kept`` is true if the host keeps an address, because
+    the network was created with --host-access or --kubernetes.
+    """
+
+    removed: bool
+    endpoints: list[str]
+    kept: bool
+
+
 async def attach_host(ctx: EndpointContext, request: HostAttachRequest) -> AttachedEndpoint:
-    """Give this host a lasting endpoint, or return the one that it has. Raises as ``attach`` does."""
+    """Give this host a lasting endpoint, or rename the one that it has. Raises as ``attach`` does."""
     cluster = ctx.cluster
     network = networks.find_by_name_or_id(cluster, request.network)
     facts = networks.settings_from_record(network)
     _check_supports_hosts(facts)
     async with cluster.locks.host_access_lock(network.id):
         mine, _ = hostaccess.find_host_endpoint(cluster, network.id)
-        name = request.name
-        aliases = request.aliases
+        wanted = AttachRequest(network.id.hex(), Netns(HOST_NETNS), names.host(network.id), ips=request.ips)
         if mine is None:
             _check_has_no_clients(cluster, network.id)
-            name = name or hostaccess.host_endpoint_name(cluster)
-        elif not hostaccess.is_lasting(cluster, mine):  # only its addresses must match the request
-            name = None
-            aliases = ()
-        wanted = AttachRequest(
-            network.id.hex(), Netns(HOST_NETNS), names.host(network.id), name, aliases, request.ips
-        )
+            name = request.name or _default_name(ctx, network.id)
+            wanted = msgspec.structs.replace(wanted, name=name, aliases=request.aliases)
         found = await attach(ctx, CheckedRequest(wanted, mac=None, published=(), allow=()))
-        if not hostaccess.is_lasting(cluster, found.id):
-            await hostaccess.make_lasting(cluster, found.id, request.name, request.aliases)
-            found = found._replace(endpoint=cluster.endpoints[found.id])
-    return found
+        await hostaccess.make_lasting(cluster, found.id, request.name, request.aliases)
+        endpoint = cluster.endpoints[found.id]
+    shared = (_name_clash(ctx, network.id, name) for name in name_and_aliases(endpoint))
+    return found._replace(endpoint=endpoint, warnings=(*found.warnings, *filter(None, shared)))
+
+
+def _default_name(ctx: EndpointContext, network: NetworkId) -> str:
+    """Return the host's name. Raises Conflict if calls to another endpoint or a service use that name."""
+    name = hostaccess.host_endpoint_name(ctx.cluster)
+    if clash := _name_clash(ctx, network, name.lower()):
+        raise Conflict(clash + UNCHANGED, "give the host's endpoint another name with --name")
+    return name
+
+
+def _name_clash(ctx: EndpointContext, network: NetworkId, name: str) -> str:
+    """Describe the service or container that has a name on a network, or return "" if there is none."""
+    cluster = ctx.cluster
+    taken = f"the name {name} on network {cluster.network_name(network)}"
+    if any((each.network, each.name) == (network, name) for each in ctx.address_ctx.served.services.values()):
+        return f"{taken} leads to a service, and not to this host"
+    for each in (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network)):
+        if each.ifname != names.host(network) and name in name_and_aliases(each):
+            return f"{taken} also leads to endpoint {each.name} on {cluster.host_name(each.host)}"
+    return ""
 
 
 def _check_supports_hosts(network: Network) -> None:
@@ -122,7 +149,7 @@ async def _attach_host(
 ) -> CreateResult[HostEndpointShape]:
     """Give this host an endpoint of its own on an overlay network.
 
-    The endpoint survives reboots, and lasts until DELETE /v1/endpoints/{endpoint} removes it.
+    The endpoint survives reboots. If it exists, it gets the name and the aliases that the request has.
     """
     cluster = ctx.cluster
     found = await reclaim_and_retry(ctx, lambda: attach_host(ctx, body))
@@ -136,4 +163,17 @@ async def _attach_host(
     return CreateResult(shape, found.created)
 
 
-ROUTES = (Route("POST", "/v1/host-endpoints", _attach_host, "attach"),)
+async def _detach_host(ctx: EndpointContext, call: RequestContext) -> HostDetachedShape:
+    """Remove this host's lasting endpoint from a network. If it has none, nothing changes."""
+    cluster = ctx.cluster
+    network = networks.endpoint_network_id(cluster, call.path_value)
+    mine, _ = hostaccess.find_host_endpoint(cluster, network)
+    if mine is not None and await hostaccess.detach_lasting(ctx, mine):
+        return HostDetachedShape(removed=True, endpoints=[text_id(mine)], kept=False)
+    return HostDetachedShape(removed=False, endpoints=[], kept=mine in cluster.endpoints)
+
+
+ROUTES = (
+    Route("POST", "/v1/host-endpoints", _attach_host, "attach"),
+    Route("DELETE", "/v1/host-endpoints/{network}", _detach_host, "detach"),
+)

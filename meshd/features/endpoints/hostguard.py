@@ -20,7 +20,7 @@ from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.store import Change
 from meshd.model import Endpoint, EndpointId, Kind, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, PeriodicJob
+from meshd.system.agent.hooks import Hooks
 
 ALARM = AlarmKind("client-beside-host", check="clients")
 CLIENTS_NAMED = 3
@@ -59,13 +59,15 @@ class HostGuard:
         self._own: dict[EndpointId, Endpoint] = {}
         self._clients: dict[EndpointId, Endpoint] = {}  # those of all hosts
         self._guarded: set[NetworkId] = set()
+        self._blocked: list[Endpoint] = []  # the clients on those networks
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the endpoints of this host and of clients."""
         yield Hooks(
             index={Kind.ENDPOINT: self._index_endpoint, Kind.NETWORK: lambda _: self._update_elements()},
             rulesets=[self.ruleset],
-            jobs=[PeriodicJob(self.update_alarm)],
+            on_record={Kind.ENDPOINT: lambda _: self._update_alarm()},
+            tasks=[self._report_at_start],
         )
 
     def _index_endpoint(self, change: Change) -> None:
@@ -92,16 +94,17 @@ class HostGuard:
                 self._guarded.add(own.network)
                 keys.append(rules.key("macs", own.mac))
                 keys += [rules.key(set_name_for_ip("own", ip), own.mac, ip) for ip in own.ips]
-        keys += [rules.key(set_name_for_ip("clients", ip), ip) for each in self._blocked() for ip in each.ips]
+        self._blocked = [each for each in self._clients.values() if each.network in self._guarded]
+        keys += [rules.key(set_name_for_ip("clients", ip), ip) for each in self._blocked for ip in each.ips]
         rules.put(None, dict.fromkeys(keys, b""))
 
-    def _blocked(self) -> list[Endpoint]:
-        return [each for each in self._clients.values() if each.network in self._guarded]
+    async def _report_at_start(self) -> None:
+        self._update_alarm()
 
-    def update_alarm(self) -> None:
+    def _update_alarm(self) -> None:
         """Report the clients on this host's networks, since only its firewall keeps them out."""
         cluster = self._cluster
-        if not (blocked := self._blocked()):
+        if not (blocked := self._blocked):
             cluster.alarms.clear(ALARM)
             return
         network = min(each.network for each in blocked)

@@ -53,6 +53,13 @@ class TrafficToAccept(NamedTuple):
         return cls("these packets", f"{ip} saddr {{ {ips} }} {ip} daddr {{ {ips} }}", f"-s {ips} -d {ips}")
 
     @classmethod
+    def call(cls, source: str, target: str, protocol: str, port: int) -> "TrafficToAccept":
+        """Describe the packets from one address to one port of another."""
+        ip = "ip6" if ":" in source else "ip"
+        nft = f"{ip} saddr {source} {ip} daddr {target} {protocol} dport {port}"
+        return cls("these packets", nft, f"-s {source} -d {target} -p {protocol} --dport {port}")
+
+    @classmethod
     def of(cls, direction: Literal["from", "to"], ip: str) -> "TrafficToAccept":
         """Describe all packets from or to an address."""
         field, option = ("saddr", "-s") if direction == "from" else ("daddr", "-d")
@@ -204,6 +211,10 @@ class Way:
                 self.what = f"the answers from {sender.name} to {receiver.name}"
         elif not sender.host:
             self.traffic = TrafficToAccept.of("from", sender.ip)
+        elif direction == "out" and receiver.is_host and path.port:  # do not advise opening the whole host
+            self.traffic = TrafficToAccept.call(
+                sender.ip, receiver.ip, "udp" if path.udp else "tcp", path.port
+            )
 
     @property
     def on_link(self) -> bool:

@@ -10,7 +10,6 @@ from ipaddress import ip_address
 
 import trio
 
-from meshd.core.plan import names
 from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.errors import MeshdError, NotFound
 from meshd.features.clients.listing import LIST, ClientShape
@@ -41,7 +40,7 @@ def client_restriction_fault(trace: ResolvedTrace) -> Fault | None:
     target = trace.target
     network = cluster.networks.get(trace.network or b"")
     for client, other in ((source, target), (target, source)):
-        if _is_wireguard_client(cluster, client) and _is_host(cluster, other):
+        if _is_wireguard_client(cluster, client) and other.is_host:
             detail = f"{client.name} is a WireGuard client, and meshd keeps clients and hosts apart"
             return Fault(Cause.RULES, detail, other.host_name, "connect to the host outside the tunnel")
     if network is None or not target.ip or not _is_wireguard_client(cluster, source):
@@ -142,12 +141,6 @@ def _is_explained_by_tunnel(trace: ResolvedTrace, fault: Fault) -> bool:
     """Return whether a fault may only mean that the probes went into the target's tunnel."""
     before_target = fault.inside == trace.source.name or fault.host not in ("", trace.target.host_name)
     return fault.cause in SYMPTOMS and not (before_target and fault.cause in (Cause.ROUTE, Cause.CONTAINER))
-
-
-def _is_host(tables: Tables, end: End) -> bool:
-    """Return whether an end of a trace is a host's own endpoint."""
-    endpoint = tables.endpoints.get(bytes.fromhex(end.id))
-    return endpoint is not None and endpoint.ifname == names.host(endpoint.network)
 
 
 def _is_wireguard_client(tables: Tables, end: End) -> bool:

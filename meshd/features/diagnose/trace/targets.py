@@ -10,6 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd import shell
+from meshd.core.plan import names
 from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.state import compose
@@ -449,7 +450,10 @@ def endpoint_as_path_end(tables: Tables, id_: EndpointId, family: int = 0) -> En
     endpoint = tables.endpoints[id_]
     ip = min(endpoint.ips, key=lambda each: len(each) != family, default=b"")
     end = replace(host_as_path_end(tables, endpoint.host), name=endpoint.name or id_.hex()[:8])
-    return replace(end, ip=text_ip(ip) if ip else "", id=id_.hex(), mac=endpoint.mac.hex(":"))
+    is_host = endpoint.ifname == names.host(endpoint.network)
+    return replace(
+        end, ip=text_ip(ip) if ip else "", id=id_.hex(), mac=endpoint.mac.hex(":"), is_host=is_host
+    )
 
 
 def host_as_path_end(tables: Tables, host: HostId) -> End:

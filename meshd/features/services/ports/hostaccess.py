@@ -84,8 +84,9 @@ class HostAccessRouting:
         self._marked: set[NetworkId] = set()
 
     def endpoint_changed(self) -> None:
-        """Mark a new network's packets without waiting for the next check."""
-        if not self._in_use and self._networks():
+        """Mark a new network's packets without waiting for the next check, which ignores unattached hosts."""
+        networks = self._cluster.networks
+        if not self._in_use and any(not networks[id_].host_access for id_ in self._networks()):
             self._cluster.tasks.background(self.check)
         elif self._needed and self._networks_to_mark() != self._marked:
             self._cluster.tasks.background(self._update_marks_and_routes)

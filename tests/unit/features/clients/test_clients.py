@@ -13,6 +13,7 @@ from meshd.features.clients import firewall, helper, listing, removal
 from meshd.features.clients.add import ClientRequest, add
 from meshd.features.clients.keeper import DOWN, RESTORED
 from meshd.features.endpoints.detach import detach, release_from_earlier_boots
+from meshd.features.endpoints.hostattach import HostAttachRequest, attach_host
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
@@ -135,6 +136,15 @@ async def test_a_network_that_cannot_confine_a_client_is_refused(site, settings)
     await create_network(site.one, NetworkRequest("red", **settings))
     with pytest.raises(BadRequest, match="network red"):
         await site.add(network="red")
+    assert not site.ctx.table
+
+
+async def test_a_network_with_an_attached_host_is_refused_also_by_apply(site):
+    await attach_host(site.two.features.endpoints.ctx, HostAttachRequest("blue"))
+    with pytest.raises(Conflict, match="host2 is attached to network blue"):
+        await site.add()
+    with pytest.raises(MeshdError, match=r"mesh\.toml:.*host2 is attached to network blue"):
+        await site.apply(f"[network.green]\n{entry()}")
     assert not site.ctx.table
 
 

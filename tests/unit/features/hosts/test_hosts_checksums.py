@@ -19,7 +19,7 @@ from meshd.features.hosts.checksums import (
     send_checksum_probe,
 )
 from meshd.features.networks import networks
-from meshd.model import Attachment, Endpoint, text_ip
+from meshd.model import HOST_NETNS, Attachment, Endpoint, text_ip
 from meshd.system.kernel.host.offload import Device
 from tests.support.cluster import BOOT
 from tests.support.world import World
@@ -71,9 +71,11 @@ async def overlay(*, host_access=True, hosts=3):
         ips = (bytes((10, 1, 0, 10 + number)), b"\xfd\1" + bytes(13) + bytes([number]))
         name = names.host(network.id) if host_access else "eth0"
         endpoint = Endpoint(network.id, host.me, f"h{number}", 10 + number, ips, bytes(6), name)
+        host.attachments[id_] = Attachment(
+            BOOT, HOST_NETNS if host_access else 1, "", name, names.veth(id_), name
+        )
         for each in world.hosts:
             each.endpoints[id_] = endpoint
-        host.attachments[id_] = Attachment(BOOT, 1, "", name, names.veth(id_), name)
     return world
 
 
@@ -101,8 +103,7 @@ async def test_nothing_is_tried_where_the_host_itself_is_on_no_overlay():
     await offload.check_next_host(world.hosts[0], ask)
     assert (asked, offload.outcome) == ([], "untested")
     assert (
-        offload.detail(str)
-        == "no network with --host-access has endpoints both here and on another live host"
+        offload.detail(str) == "this host and another live host have no addresses of their own on one overlay"
     )
 
 
@@ -173,7 +174,7 @@ async def test_one_way_is_tried_every_five_seconds(autojump_clock, monkeypatch):
     ("network", "theirs", "tried"),
     [
         ({"driver": "macvlan"}, {}, set()),
-        ({"host_access": False}, {}, set()),
+        ({"host_access": False}, {}, {"10.1.0.12", "fd01::2"}),  # both hosts are attached
         ({}, {"ifname": "eth0"}, set()),
         ({}, {"ips": (bytes((10, 1, 0, 12)),)}, {"10.1.0.12"}),
     ],

@@ -9,6 +9,7 @@ from meshd.core.state.capabilities import SUPPORTED
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict
 from meshd.features.endpoints.detach import detach
+from meshd.features.endpoints.hostattach import HostAttachRequest, attach_host
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import keep_if_in_use, remove_network
 from meshd.features.policy.model import records
@@ -230,6 +231,10 @@ async def both_in_use(one, two):
     await run(two, name="other")
 
 
+async def attached_host(one, two):
+    await attach_host(two.features.endpoints.ctx, HostAttachRequest("shop"))
+
+
 async def other_service(one, two):
     await manage.create(one.features.services.ctx, ServiceRequest("shop", "web", ("80",)))
     await manage.create(two.features.services.ctx, ServiceRequest("shop", "web", ("81",)))
@@ -243,6 +248,7 @@ async def rule_for_own_subnet(one, two):
     ("cause", "why"),
     [
         (both_in_use, "both have endpoints"),
+        (attached_host, "a host is attached to it"),
         (other_service, "both have a service web, with different settings"),
         (rule_for_own_subnet, "which is in a subnet that only one of them has"),
     ],

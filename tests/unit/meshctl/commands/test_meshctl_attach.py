@@ -402,6 +402,23 @@ def test_this_host_s_own_namespace_is_refused_before_the_daemon_is_asked(daemon,
     )
 
 
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--label=a=b",
+        "--mac=02:00:00:00:00:01",
+        "--ifname=eth1",
+        "--publish=80:80",
+        "--allow=forwarding",
+        "--pid=1",
+    ],
+)
+def test_option_that_a_host_cannot_honour_is_refused(daemon, meshctl, option):
+    result = meshctl("attach", "blue", "--host", option)
+    assert (result.exit_code, daemon.asked()) == (2, [])
+    assert option.partition("=")[0] in result.stderr
+
+
 @pytest.fixture
 def odd_paths(tmp_path):
     os.mkfifo(tmp_path / "fifo")
