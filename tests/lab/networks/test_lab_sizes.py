@@ -25,7 +25,7 @@ from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-NETWORKS = {"plain": (), "encrypted": ("--encrypted",), "hosted": ("--host-access",)}
+NETWORKS = {"plain": (), "encrypted": ("--encrypted",), "hosted": ("--host-access",), "attached": ()}
 WIDE, NARROW = 1500, 1400
 ROOMY = 1440  # a narrow path that leaves every network the 1,280 bytes that IPv6 needs
 OVERHEADS = (0, 50, 70, 130, 142, 150, 158)  # of VXLAN and WireGuard with its padding, on both underlays
@@ -95,6 +95,8 @@ def populate(lab, site, attach, network, port):
     one.json("network", "create", network, "--ipv6", *NETWORKS[network])
     for host in lab.hosts:
         host.wait_network(network)
+    if network == "attached":
+        one.json("attach", network, "--host")
     caller, own_port = attach(one, network), port + 100
     bystander = site.backend(two, network, label="app=none")  # the hosts only bridge its packets
     backend = site.backend(two, network, *(f"--publish={own_port}:8000/{each}" for each in ("tcp", "udp")))
@@ -115,7 +117,7 @@ def populate(lab, site, attach, network, port):
             Flow("third host to published service", three.ns, first, port, False),
             Flow("third host to published endpoint", three.ns, second, own_port, False),
         ]
-        if "--host-access" in NETWORKS[network]:
+        if network in ("hosted", "attached"):
             flows += [Flow("host to container", one.ns, ip, 8000, True)]
             flows += [Flow("host to service", one.ns, service_ip, 80, True)]
     return flows

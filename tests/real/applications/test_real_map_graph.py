@@ -59,6 +59,18 @@ def shown(window, tmp_path):
     assert window.said == []
 
 
+def test_an_attached_host_is_one_node_with_its_connections(shown):
+    scene = Scene()
+    scene.run("shop", db=1, web=1)
+    host = next(each for each in scene.parts["now"]["members"] if each["id"] == host_id(2))["name"]
+    scene.attach("proxy", host_id=host_id(2), is_host=True)
+    scene.call(f"host:{host}", "shop/db")
+    scene.call("shop/web", f"host:{host}")
+    shown.open(scene)
+    assert sorted(shown.nodes()) == ["blue/proxy (host)", "shop/db", "shop/web"]
+    assert ["proxy (host)" in each for each in shown.edges()] == [True, True]
+
+
 def test_replicas_and_interfaces_are_folded_into_nodes_with_hosts_and_health(shown):
     scene = Scene()
     scene.run("shop", web=3)

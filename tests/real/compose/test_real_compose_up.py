@@ -144,6 +144,35 @@ def test_replicas_start_in_order_are_balanced_and_are_updated_at_once_without_lo
     wait_for("the published port is free", 10, lambda: not first.host.get("services"))
 
 
+def test_a_host_without_containers_joins_the_projects_network_and_stays_over_down_and_up(folders):
+    first, second, third = folders
+    services = "services:\n  db: {<<: *server, environment: {SAYS: rows}}\n  web: *server\n"
+    write(folders, "compose.yaml", HEAD + services)
+    place(folders, web="host2")
+    at_once([first, second], UP)
+    (network,) = [each["name"] for each in third.host.get("networks") if each["name"].endswith("_default")]
+    attached = {each: each.host.json("attach", network, "--host") for each in (second, third)}
+
+    def all_works():
+        (db,) = [each for each in third.host.get("endpoints", network=network) if "db" in each["aliases"]]
+        for each in attached:
+            assert each(f"busybox wget -qO- {db['ips'][0].partition('/')[0]}") == "rows"
+        for caller, service in ((first, "db"), (second, "web")):
+            for own in attached.values():
+                said = caller.inside(service, f"ping -c 1 -W 10 {own['name']}")
+                assert f"from {own['ips'][0].partition('/')[0]}" in said
+
+    try:
+        all_works()
+        second("meshctl compose down")
+        assert f"network {network} is still attached to host2, host3" in first("meshctl compose down")
+        at_once([first, second], UP)
+        all_works()
+    finally:
+        for each in attached:
+            each(f"meshctl detach {network} --host")
+
+
 def test_a_service_moves_only_after_its_data(folders):
     first, second, _ = folders
     services = "services: {db: {<<: *server, volumes: [rows:/rows, ./logs:/logs]}}\nvolumes: {rows: {}}"

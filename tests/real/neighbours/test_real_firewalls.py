@@ -3,6 +3,7 @@
 The firewall runs on a booted system that shares the network namespace of a lab's host."""
 
 import json
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -25,7 +26,7 @@ from tests.support.lab_services import set_br_netfilter
 from tests.support.laptop import laptop_on
 from tests.support.published import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
 from tests.support.safety import promise
-from tests.support.sockets import Server, connect
+from tests.support.sockets import Server, answers, connect
 from tests.support.uplinks import CLIENT, SECOND, second_uplink
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -37,6 +38,7 @@ exec {root}/usr/bin/ld.so --library-path {libraries} {root}/usr/sbin/nft "$@"
 """
 
 OPEN_PORTS = manual.lines(manual.page("docs/operation/firewalls.md"), ".*7947")
+HOSTS_GUIDE = manual.page("docs/guides/hosts.md")
 
 
 class Site(NamedTuple):
@@ -357,6 +359,55 @@ def test_a_network_with_host_access_behind_the_reverse_path_filter_of_firewalld(
         follow_advice_about(site, "(IPv6_rpfilter) blocks this host's own packets into network blue")
         all_ports_work(site, far)
         assert host_gets_in()
+
+
+def host_rule(program: str, host: Attached, port: int) -> str:
+    """Return the guide's rule for a port of an attached host, for both of the host's addresses."""
+    rule = re.search(rf"`({program} [^`]*10\.168\.184\.1[^`]*)`", HOSTS_GUIDE)[1]
+    rule = re.sub(r"\b(22|5432)\b", str(port), rule)
+    return "\n".join(
+        rule.replace("10.168.184.1", ip).replace("ipv4", f"ipv{family}")
+        for family, ip in zip((4, 6), host.ips, strict=True)
+    )
+
+
+@pytest.mark.parametrize("firewall", ["firewalld", "ufw"])
+def test_an_attached_host_behind_its_firewall_with_the_guides_rules(site: Site, firewall: str) -> None:
+    def callers_admitted() -> set[bool]:
+        return {answers(each.ns, ip, 8000) for each in (site.web, site.db, plain) for ip in host.ips}
+
+    set_br_netfilter(site.lab, False)
+    if firewall == "ufw":
+        site.system.sh(f"{documented('ufw')}\nufw --force enable")
+    else:
+        start_firewalld(site, "firewall-cmd --permanent --zone=trusted --add-interface=mo+")
+    plain = attach(site.lab, site.lab.hosts[1], "plain")  # unlike web and db, it is no service's backend
+    with services(site) as far, closing(Server(site.host.ns, "host")):
+        all_ports_work(site, far)
+        host = Attached(site.host, site.host.ns, site.host.json("attach", "blue", "--host"))
+        assert all(gets_out(site))
+        all_ports_work(site, far)
+        for ips in (site.web.ips, site.db.ips, site.host.get("services", "db")["ips"]):
+            assert asked(host.ns, *(("tcp", ip, 80) for ip in ips)) == host.ips
+        if firewall == "ufw":
+            with promise("meshd opens nothing that the host's firewall forbids"):
+                assert callers_admitted() == {False}
+            for caller in (plain, site.db):
+                said = caller.host.meshctl(
+                    "-o", "json", "trace", caller.name, "host1", "--port", "8000"
+                ).stdout
+                rule = re.search("iptables .*", json.loads(said)["remedy"])[0]
+                assert "--dport 8000" in rule
+                site.system.sh(rule)
+                assert answers(caller.ns, host.v4, 8000)
+            site.system.sh(host_rule("ufw", host, 8000))
+            assert callers_admitted() == {True}
+        else:
+            assert callers_admitted() == {True}
+            site.system.sh(f"{host_rule('firewall-cmd', host, 8000)}\nfirewall-cmd --reload")
+            assert callers_admitted() == {False}
+        site.host.json("detach", "blue", "--host")
+        all_ports_work(site, far)
 
 
 @pytest.mark.remedy("port-blocked")
