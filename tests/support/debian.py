@@ -49,6 +49,28 @@ def program(release: str, path: str, *packages: str) -> Path:
     return cached(_name(release, Path(path).name, command), build) / Path(path).name
 
 
+def provide_downloads(root: Path, base: Path, release: str, *command: str) -> None:
+    """Give the system in ``root``, which has no internet, what `apt update` and an apt-get ``command`` would fetch.
+
+    ``base`` is the root file system from which that system was made.
+    """
+    status = base / "var/lib/dpkg/status"
+
+    def download(folder: Path) -> None:
+        (folder / "lists/partial").mkdir(parents=True)
+        (folder / "sources.list").write_text(f"{apt_source(release)}\n")
+        apt_get = apt(folder, status=shutil.copy(status, folder))
+        call(*apt_get, "update", "--error-on=any", timeout=DOWNLOAD_S)
+        call(*apt_get, "--yes", "--download-only", *command, timeout=DOWNLOAD_S)
+
+    folder = cached(_name(release, "downloads", *command, status.read_text()), download)
+    for other in root.glob("etc/apt/sources.list.d/*"):
+        other.unlink()
+    shutil.copy(folder / "sources.list", root / "etc/apt/sources.list")
+    shutil.copytree(folder / "lists", root / "var/lib/apt/lists", dirs_exist_ok=True)
+    shutil.copytree(folder / "archives", root / "var/cache/apt/archives", dirs_exist_ok=True)
+
+
 def _name(release: str, *words: str) -> str:
     return f"{release}-{words[0]}-{hashlib.sha256(' '.join(words).encode()).hexdigest()[:8]}"
 

@@ -1,12 +1,9 @@
 """apt upgrades a booted host with running endpoints from Debian 12 to 13."""
 
-import hashlib
 import re
-import shutil
 
 import pytest
 
-from tests.platforms.common import apt_source, cached, call
 from tests.real.rigs.booted import WRITABLE_CGROUPS, BootedLan, base, wait_for
 from tests.real.rigs.bootedmesh import (
     VERSION,
@@ -29,29 +26,10 @@ APT = "DEBIAN_FRONTEND=noninteractive apt-get --yes --no-download -o Dpkg::Optio
 SOON_S = 120
 
 
-def downloads():
-    """Return a folder with Debian 13's package lists and the packages of the upgrade."""
-    status = base(*PACKAGES) / "var/lib/dpkg/status"
-
-    def download(folder):
-        (folder / "lists/partial").mkdir(parents=True)
-        (folder / "sources.list").write_text(f"{apt_source('trixie')}\n")
-        apt = debian.apt(folder, status=shutil.copy(status, folder))
-        call(*apt, "update", "--error-on=any", timeout=debian.DOWNLOAD_S)
-        options = ("--yes", "--download-only", "--no-install-recommends")
-        call(*apt, *options, "full-upgrade", timeout=debian.DOWNLOAD_S)
-
-    return cached(f"trixie-upgrade-{hashlib.sha256(status.read_bytes()).hexdigest()[:8]}", download)
-
-
 def switch_to_debian_13(host):
     """Do what `apt update` and the downloads would do, since the host has no internet."""
-    folder = downloads()
     host.sh("umount /etc/localtime", check=False)  # systemd-nspawn's mount would make tzdata's setup fail
-    host.sh("rm -f /etc/apt/sources.list.d/*")
-    host.put(folder / "sources.list", "/etc/apt/sources.list")
-    shutil.copytree(folder / "lists", host.root / "var/lib/apt/lists", dirs_exist_ok=True)
-    shutil.copytree(folder / "archives", host.root / "var/cache/apt/archives", dirs_exist_ok=True)
+    debian.provide_downloads(host.root, base(*PACKAGES), "trixie", "--no-install-recommends", "full-upgrade")
 
 
 def prepare(host):

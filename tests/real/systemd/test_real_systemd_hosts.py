@@ -1,14 +1,11 @@
 """docs/guides/hosts.md as printed, on booted hosts without Docker: psql, nginx, the resolver's missing step, and the NAS."""
 
-import hashlib
 import re
-import shutil
 from contextlib import closing
 
 import pytest
 
 from meshctl.lab import wires
-from tests.platforms.common import apt_source, cached, call
 from tests.real.rigs.booted import BootedLan, base, wait_for
 from tests.real.rigs.bootedmesh import UNIT_S, VERSION, form, knows, wait_ready
 from tests.support import debian, manual
@@ -27,21 +24,6 @@ RUN = "systemd-run --collect --unit {0} meshctl run shop_default --name {0} --"
 POSTGRES = "/usr/lib/postgresql/15/bin"
 
 
-def resolved_downloads():
-    """Return a folder with the package lists and the packages that installing systemd-resolved needs."""
-    status = base(*PACKAGES) / "var/lib/dpkg/status"
-
-    def download(folder):
-        (folder / "lists/partial").mkdir(parents=True)
-        (folder / "sources.list").write_text(f"{apt_source('bookworm')}\n")
-        apt = debian.apt(folder, status=shutil.copy(status, folder))
-        call(*apt, "update", "--error-on=any", timeout=debian.DOWNLOAD_S)
-        options = ("--yes", "--download-only", "--install-recommends")
-        call(*apt, *options, "install", "systemd-resolved", timeout=debian.DOWNLOAD_S)
-
-    return cached(f"bookworm-resolved-{hashlib.sha256(status.read_bytes()).hexdigest()[:8]}", download)
-
-
 @pytest.fixture(scope="module")
 def lan(packages):
     """The first host has the site's resolver. The second is a plain Debian server that uses it."""
@@ -53,13 +35,10 @@ def lan(packages):
         for host in made.hosts:
             host.sh("rm -f /etc/resolv.conf")
             host.write("/etc/resolv.conf", f"nameserver {SITE}\nsearch office.example\n")
-        folder = resolved_downloads()  # the hosts have no internet
-        second.sh("rm -f /etc/apt/sources.list.d/*")
-        second.put(folder / "sources.list", "/etc/apt/sources.list")
         second.write("/etc/apt/apt.conf.d/99yes", 'APT::Get::Assume-Yes "true";\n')
         form(made, packages[VERSION])
-        shutil.copytree(folder / "lists", second.root / "var/lib/apt/lists", dirs_exist_ok=True)
-        shutil.copytree(folder / "archives", second.root / "var/cache/apt/archives", dirs_exist_ok=True)
+        install = ("--install-recommends", "install", "systemd-resolved")
+        debian.provide_downloads(second.root, base(*PACKAGES), "bookworm", *install)
         yield made
     finally:
         made.remove()
