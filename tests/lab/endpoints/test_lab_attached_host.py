@@ -223,15 +223,20 @@ def test_host_has_its_address_on_an_encrypted_network_again_after_a_reboot(opera
 
 @long
 @pytest.mark.remedy("client-beside-host")
-def test_client_of_an_older_member_reaches_containers_but_not_the_host(operator, stack, tmp_path):
+@pytest.mark.parametrize("release", [PREVIOUS, releases.MINIMUM])
+def test_client_of_an_older_member_reaches_containers_but_not_the_host(operator, stack, tmp_path, release):
     one, two = operator.hosts(2, "--ipv6")
-    package = stack.enter_context(released_package(operator.lab, PREVIOUS))
+    package = stack.enter_context(released_package(operator.lab, release))
     laptop = stack.enter_context(laptop_on(operator.lab.id, tmp_path))
     one.stop()
     one.start(package)
     db, web = operator.attach(one, "db"), operator.attach(two, "web", "--publish", "8081:8000")
     host = attach_host(stack, two)
     assert_talk(host, db)
+    assert (
+        "connections to port 8001 of db are refused"
+        in two.meshctl("trace", "host2", "db", "--port", "8001").stdout
+    )
     assert "host2 is attached to network blue" in two.meshctl("client", "add", "blue", "phone").stderr
 
     def assert_host_is_closed():

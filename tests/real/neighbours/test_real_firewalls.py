@@ -17,6 +17,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT as LABS
 from meshctl.lab.host import Host
+from tests.lab import wireguard
 from tests.lab.labtools import Attached, no_ping_is_lost
 from tests.real.rigs.booted import BootedHost, base, wait_for
 from tests.support import manual
@@ -408,6 +409,22 @@ def test_an_attached_host_behind_its_firewall_with_the_guides_rules(site: Site, 
             assert callers_admitted() == {False}
         site.host.json("detach", "blue", "--host")
         all_ports_work(site, far)
+
+
+@pytest.mark.remedy("port-blocked")
+def test_firewalld_that_drops_ipv6_on_an_attached_hosts_encrypted_network_is_reported(site: Site) -> None:
+    set_br_netfilter(site.lab, False)
+    start_firewalld(site, "firewall-cmd --permanent --zone=trusted --add-interface=mo+")
+    with wireguard.on_hosts(*site.lab.hosts), closing(Server(site.lab.lan, "lan")):
+        site.host.json("network", "create", "safe", "--ipv6", "--encrypted")
+        ns = site.lab.container("inner")
+        site.host.json("attach", "safe", "--netns", ns)
+        wait_for("the container to get out", lambda: answers(ns, LAN_V6, 8000), NOTICED_S)
+        site.host.json("attach", "safe", "--host")
+        assert answers(ns, LAN_V4, 8000)
+        assert not answers(ns, LAN_V6, 8000)
+        follow_advice_about(site, "firewalld (IPv6_rpfilter) blocks containers' packets from network safe")
+        wait_for("the container to get out again", lambda: answers(ns, LAN_V6, 8000), NOTICED_S)
 
 
 @pytest.mark.remedy("port-blocked")
