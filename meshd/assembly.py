@@ -17,6 +17,7 @@ from meshd.features.dns.feature import DnsFeature
 from meshd.features.endpoints.feature import EndpointsFeature
 from meshd.features.feeds.feature import FeedsFeature
 from meshd.features.flows.feature import FlowsFeature
+from meshd.features.guests.feature import GuestsFeature
 from meshd.features.hosts.feature import HostsFeature
 from meshd.features.hosts.queries import ask
 from meshd.features.hosts.seeds import Seeds
@@ -65,6 +66,7 @@ class Features(NamedTuple):
     lan_address: LanAddressFeature
     feeds: FeedsFeature
     policy: PolicyFeature
+    guests: GuestsFeature
     flows: FlowsFeature
     apply: ApplyFeature
     kubernetes: KubernetesFeature
@@ -116,6 +118,7 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
         services.ctx,
         kubernetes.verdicts,
     )
+    guests = GuestsFeature(endpoints.ctx, dns.resolver, policy.handover)
     flows = FlowsFeature(policy.policy_ctx, policy.recorder, dns.resolver.directory)
     sections = [networks.manifest, services.manifest, policy.manifest, clients.manifest, dns.manifest]
     apply = ApplyFeature(cluster_lock, policy.editor.lock, lambda: Rollout(cluster), sections)
@@ -147,5 +150,6 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     acceleration = AccelerationFeature(cluster, monitor.prober)
     return Features(
         events, networks, addresses, dns, endpoints, monitor, hosts, relays, bridges, clients, services,
-        lan_address, feeds, policy, flows, apply, kubernetes, diagnose, conflicts, docker, cni, acceleration,
+        lan_address, feeds, policy, guests, flows, apply, kubernetes, diagnose, conflicts, docker, cni,
+        acceleration,
     )  # fmt: skip

@@ -95,6 +95,8 @@ RECONCILE_REST = 1000.0
 # After a full comparison of the kernel with the desired state, the next one waits at least this many times
 # the comparison's duration, even if a kernel event triggers it. That limits comparisons to 20 % of a core.
 COMPARE_REST = 4.0
+# A migrating guest has no endpoint for a moment. So its connections outlast its endpoint by this long.
+GUEST_HANDOVER_S = 5.0
 VANISHED_GRACE_S = 30.0  # an endpoint is released once its device has been missing for this long
 # The standard UDP port of VXLAN (RFC 7348). If a cluster uses another port, the names of the cluster's kernel
 # objects include the port number (plan/names.py).

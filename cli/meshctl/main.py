@@ -32,12 +32,13 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Connect containers and clients": {
         "run": ("commands.run", "Run a command in a new namespace attached to a network."),
-        "attach": ("commands.attach", "Attach a network namespace to a network."),
-        "detach": ("commands.attach", "Detach a network namespace from a network."),
+        "attach": ("commands.attach", "Attach a network namespace, a virtual machine or this host."),
+        "detach": ("commands.attach", "Detach a network namespace, a virtual machine or this host."),
         "docker": ("commands.docker", "Make the cluster's networks available to Docker."),
         "cni": ("commands.cni", "Install the CNI plugin for container runtimes."),
         "netavark": ("commands.netavark", "Install the netavark plugin for podman 5 and later."),
         "kubernetes": ("setup.kubernetes", "Enforce Kubernetes NetworkPolicy objects."),
+        "libvirt": ("commands.libvirt", "Attach a libvirt guest. libvirt's hook runs this command."),
         "client": ("commands.client", "Let laptops and phones join a network with WireGuard."),
     },
     "Configure networks": {

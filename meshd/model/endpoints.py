@@ -76,7 +76,7 @@ class Released(Extensible, frozen=True, array_like=True, gc=False):
 class ContainerRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Identifies a container across its restarts, so that it can get its former address back."""
 
-    runtime: Short  # "docker" or "cni"
+    runtime: Short  # "docker", "cni" or "guest"
     id: Short = ""  # the runtime's id for the container; "" if unknown
     name: Short = ""  # "" unless the runtime allows only one container with this name on the host
     restartable: bool = False  # the runtime may start the container again, so others should avoid its address
@@ -130,7 +130,7 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     host_if: IfName
     peer_if: IfName
     # How the container runtime identifies the endpoint: "cni/NETWORK/CONTAINER/IFNAME",
-    # "docker/NETWORK/ENDPOINT" with Docker's ids, or "" for meshctl.
+    # "docker/NETWORK/ENDPOINT" with Docker's ids, "guest/IFINDEX/TAP", or "" for meshctl.
     owner: Annotated[str, msgspec.Meta(max_length=4096)] = ""
     # Name and ifindex of a macvlan's or ipvlan's parent; "" and 0 for other drivers.
     parent: Annotated[str, msgspec.Meta(max_length=15)] = ""
@@ -157,6 +157,27 @@ class Client(Extensible, frozen=True, array_like=True, gc=False):
     labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()  # those of its endpoint
     # The state directory's stamp when the operator last added the client (identity.state_dir_fingerprint).
     stamp: U64 = 0
+
+
+class WaitingGuest(Extensible, frozen=True, array_like=True, gc=False):
+    """A tap that waits for a migrating guest's endpoint (guests/migration.py). Never leaves this host."""
+
+    boot_id: Short
+    tap: IfName
+    tap_index: U32
+    # The fields from here to ``allow`` are those of the guest's endpoint and attachment.
+    network: Id16
+    name: Name
+    aliases: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)]
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
+    mac: Mac
+    published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)]
+    labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)]
+    created_ms: U64
+    allow: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)]
+    # True if the guest is migrating to this host, and false if it has left and may have to come back.
+    incoming: bool
+    frames: U64 = 0  # how many frames the tap had passed to the host when the wait began
 
 
 class ClientRemoval(Extensible, frozen=True, array_like=True, gc=False):

@@ -5,7 +5,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.model.endpoints import Attachment, Client, ClientRemoval, Endpoint, FormerAddress, Released
+from meshd.model.endpoints import (
+    Attachment,
+    Client,
+    ClientRemoval,
+    Endpoint,
+    FormerAddress,
+    Released,
+    WaitingGuest,
+)
 from meshd.model.fields import ID_BYTES, Extensible
 from meshd.model.hosts import (
     Admission,
@@ -85,6 +93,7 @@ class Kind(enum.IntEnum):
 
     LOCAL_CLIENT = 50  # a laptop or phone that joins a network through this host. id: random
     LOST_ADDRESS = 51  # a service's address that a concurrent creation has replaced. id: that of its grant
+    WAITING_GUEST = 52  # a tap that waits for a migrating guest. id: the tap's ifindex
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
@@ -179,6 +188,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.CONFIRMED: KindSpec(Confirmed),
     Kind.INVITATION: KindSpec(Invitation),
     Kind.LOCAL_CLIENT: KindSpec(Client),
+    Kind.WAITING_GUEST: KindSpec(WaitingGuest),
     Kind.TAKEOVER: KindSpec(Takeover),
     Kind.NOTICED: KindSpec(Noticed),
     Kind.UNCHECKED: KindSpec(Unchecked),

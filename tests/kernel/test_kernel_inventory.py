@@ -17,6 +17,7 @@ async def test_the_tables_of_all_features_use_exactly_the_listed_resources(netns
     features = World().hosts[0].features
     await features.lan_address.part.get()
     await features.docker.second_copies.get()
+    await features.guests.part.get()
     script = [firewall.render(gossip_port=GOSSIP_PORT, vxlan_port=VXLAN_PORT)]
     script += [each.text(f"meshd_{each.name}") for each in rulesets]
     netns.run("nft", "-f", "-", input="\n".join(script))
@@ -53,7 +54,7 @@ STRAYS = [
     (rule("meta mark set meta mark & 0xffffdfff"), ResourceKind.MARK_BITS, 0x2000),
     (rule("meta mark set 0x2000"), ResourceKind.MARK_BITS, 0x2000),
     (rule("meta mark & 0x2000 != 0"), ResourceKind.MARK_BITS, 0x2000),
-    (rule("meta mark & 0xc0000000 == 0"), ResourceKind.MARK_BITS, 0x4000_0000),
+    (rule("meta mark & 0x80400000 == 0"), ResourceKind.MARK_BITS, 0x40_0000),
     (nft("map m { type ifname : mark; elements = { a : 0x2000 }; }"), ResourceKind.MARK_BITS, 0x2000),
     ("ip rule add pref 53 fwmark 0/0x2000", ResourceKind.MARK_BITS, 0x2000),
     (FILTER.format(53, "3,32 0 0 4294963220,84 0 0 8192,6 0 0 0"), ResourceKind.MARK_BITS, 0x2000),

@@ -69,7 +69,17 @@ class NoFirewall:
         return {}
 
 
+class NoTaps:
+    def index_of(self, name):
+        return 0
+
+    def guard_host(self, programs, unneeded):
+        assert not programs
+
+
 class FakeKernel:
+    taps = NoTaps()
+
     def __init__(self, being_made):
         self.bridging = FakeBridging()
         self.openings = NoFirewall()

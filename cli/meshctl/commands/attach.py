@@ -112,12 +112,18 @@ namespace_options = combine_options(
 @click.argument("network", type=NETWORK, default=DEFAULT_NETWORK)
 @namespace_options
 @click.option("--host", is_flag=True, help="Attach this host itself to an overlay, until it is detached.")
+@click.option("--tap", type=IFNAME, metavar="DEVICE", help="Attach the virtual machine behind this tap.")
+@click.option(
+    "--takeover",
+    is_flag=True,
+    help="With --tap: the guest is migrating to this host. Move its endpoint here when it resumes.",
+)
 @endpoint_options
 @click.pass_obj
 def attach(
     invocation: Invocation, /, network: str, netns: str | None, pid: int | None, host: bool, **options: Any
 ) -> None:
-    """Attach a network namespace, or this host, to NETWORK (default: bridge).
+    """Attach a network namespace, a virtual machine or this host to NETWORK (default: bridge).
 
     This creates an endpoint: an interface in the namespace, with addresses on the network. If the namespace
     is already attached, nothing changes and the existing endpoint is printed.
@@ -125,8 +131,17 @@ def attach(
     With --host, this host's programs and the network's endpoints can reach each other, also after a reboot.
     The endpoint then has the host's name by default, and takes only --name, --alias and --ip. Repeat the
     command to change its name or aliases.
+
+    With --tap, give the MAC of the guest's own interface with --mac. The guest gets its IPv4 address by DHCP,
+    and its endpoint ends when the tap is deleted.
     """
-    require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid, "--host": host})
+    tap = options["tap"]
+    require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid, "--host": host, "--tap": tap})
+    if tap is not None:
+        _attach_guest(invocation, network, options)
+        return
+    if options.pop("takeover"):
+        raise WrongUsage("--takeover can be used only with --tap", "meshctl attach --help")
     if host:
         _attach_host(invocation, network, options)
         return
@@ -143,19 +158,32 @@ def attach(
     "--endpoint", type=ENDPOINT, metavar="ID|NAME", help="Select the endpoint by id, id prefix or name."
 )
 @click.option("--host", is_flag=True, help="Detach this host itself.")
+@click.option("--tap", type=IFNAME, metavar="DEVICE", help="Detach the virtual machine behind this tap.")
 @click.pass_obj
 def detach(
-    invocation: Invocation, network: str, netns: str | None, pid: int | None, endpoint: str | None, host: bool
+    invocation: Invocation,
+    network: str,
+    *,
+    netns: str | None,
+    pid: int | None,
+    endpoint: str | None,
+    host: bool,
+    tap: str | None,
 ) -> None:
-    """Detach a network namespace, or this host, from NETWORK.
+    """Detach a network namespace, a virtual machine or this host from NETWORK.
 
     This removes its endpoint. It is not an error if the namespace is already detached.
     """
-    selectors = {"--netns": netns, "--pid": pid, "--endpoint": endpoint, "--host": host}
+    selectors = {"--netns": netns, "--pid": pid, "--endpoint": endpoint, "--host": host, "--tap": tap}
     require_exactly_one("detach", "option", selectors)
     client = invocation.client
     if host:
         _detach_host(invocation, network)
+        return
+    if tap is not None:
+        result = client.delete("guests", tap, network=network)
+        outcome = f"{tap} no longer waits for a guest" if result["removed"] else "nothing to detach"
+        invocation.emit(result, lambda: result["endpoints"] or [outcome])
         return
     if endpoint is not None:
         endpoint_ids = _endpoint_ids_by_name(client, network, endpoint)
@@ -184,6 +212,25 @@ def _attach_host(invocation: Invocation, network: str, options: dict[str, Any]) 
     ips = " and ".join(each.partition("/")[0] for each in endpoint["ips"])
     note(f"policy cannot isolate a host; to limit access, filter packets for {ips} in the host's firewall")
     warn(*endpoint["warnings"])
+
+
+def _attach_guest(invocation: Invocation, network: str, options: dict[str, Any]) -> None:
+    """Attach the virtual machine behind a tap, or wait for it to migrate here."""
+    if not options["mac"]:
+        raise WrongUsage("--tap needs --mac, the MAC of the guest's own interface", "meshctl attach --help")
+    if options["ifname"]:
+        raise WrongUsage("--ifname cannot be used with --tap: the guest names its interface", "omit it")
+    given = {key: value for key, value in options.items() if value}
+    _, guest = invocation.client.post("guests", body={"network": network, **given})
+    if not guest["waiting"]:
+        _wait_for_propagation(invocation.client, guest["id"])
+    shown = {key: value for key, value in guest.items() if key not in ("waiting", "warnings")}
+    invocation.emit(guest, lambda: endpoints.detail_lines(shown))
+    if guest["waiting"]:
+        note(f"{guest['name']} stays on {guest['host']} until it sends a frame on {guest['tap']}")
+    elif ipv6 := [each for each in guest["ips"] if ":" in each]:
+        note(f"DHCP configures only IPv4; give the guest the address {ipv6[0]} statically")
+    warn(*guest["warnings"])
 
 
 def _detach_host(invocation: Invocation, network: str) -> None:

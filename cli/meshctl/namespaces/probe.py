@@ -66,6 +66,9 @@ def endpoint_namespace_runner(end: Mapping[str, str]) -> Iterator[NamespaceRunne
 
     The current namespace is tried first. Yields None if no accessible namespace has the endpoint.
     """
+    if end.get("is_guest"):
+        yield None
+        return
     if _has_interface(end):
         yield lambda work: work()
         return

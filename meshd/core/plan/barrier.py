@@ -34,6 +34,11 @@ ALL_SETS = SETS | POD_SETS
 Hook = Literal["ingress", "egress"]
 RECEIVER, SENDERS, OWN_MAC = 1, 2, 3  # the tc handles of the three kinds of filters
 _FOR_PODS = 3  # added to the handles of NetworkPolicy's filters
+GUESTS = 7
+"""The handle of guests' filters (kernel/devices/taps.py), which the barrier leaves alone.
+
+0.2.2161 and earlier delete such a filter from a bridge. That suits a rollback, since their rules set no mark.
+"""
 
 
 class FilterAttachPoint(NamedTuple):
@@ -96,7 +101,7 @@ def desired_filters(
                 each.pod
             ]
     programs = {
-        key: _drop_senders_program(some, POD_OUT if key[1] else JUDGED_OUT) for key, some in macs.items()
+        key: drop_senders_program(some, POD_OUT if key[1] else JUDGED_OUT) for key, some in macs.items()
     }
     for name, link in links.items() if programs else ():
         for pod in (False, True):
@@ -124,7 +129,7 @@ def _bpf_instruction(code: int, operand: int = 0, true: int = 0, false: int = 0)
 
 
 PASS = _bpf_instruction(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
-_DROP = _bpf_instruction(_RETURN, 2)  # TC_ACT_SHOT
+DROP = _bpf_instruction(_RETURN, 2)  # TC_ACT_SHOT
 
 
 def mark_match_program(value: int, mask: int) -> bytes:
@@ -154,7 +159,7 @@ _ONLY_DISCOVERY = [
     _bpf_instruction(_LOAD8, _ICMPV6_TYPE),
     _bpf_instruction(_IF_EQUAL, _SOLICITATION, 2, 0),
     _bpf_instruction(_IF_EQUAL, _ADVERTISEMENT, 1, 0),
-    _DROP,
+    DROP,
     PASS,
 ]
 _RECEIVERS = [b"".join(_pass_if_marked(bit) + _ONLY_DISCOVERY) for bit in (JUDGED_IN, POD_IN)]
@@ -171,7 +176,7 @@ def _source_mac_program(mac: bytes) -> bytes:
         _bpf_instruction(_LOAD32, _SOURCE + 2), _bpf_instruction(_IF_EQUAL, low, 0, 4),
         _bpf_instruction(_LOAD16, _SOURCE), _bpf_instruction(_IF_EQUAL, high, 0, 2),
         _bpf_instruction(_LOAD32, _DESTINATION), _bpf_instruction(_IF_EQUAL, _BRIDGE_GROUP, 0, 1),
-        _DROP, PASS,
+        DROP, PASS,
     ])  # fmt: skip
 
 
@@ -182,7 +187,7 @@ def _source_mac_of_program(program: bytes) -> bytes:
     return mac if _source_mac_program(mac) == program else b""
 
 
-def _drop_senders_program(macs: Iterable[bytes], bit: int) -> bytes:
+def drop_senders_program(macs: Iterable[bytes], bit: int) -> bytes:
     """Return the program that drops the frames from ``macs`` whose mark lacks ``bit``."""
     highs: dict[int, list[int]] = {}
     for low, high in sorted(map(_mac_halves, macs)):

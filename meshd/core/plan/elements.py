@@ -147,6 +147,7 @@ _OPTIONAL = {
     "forwarding": SetSpec("bridge", ("ifname", "ether_addr")),
     "advertising": SetSpec("bridge", ("ifname",)),
     "dhcp": SetSpec("bridge", ("ifname",)),
+    "guests": SetSpec("bridge", ("ifname",)),
     "scopes": SetSpec("bridge", ("ifname",), ("mark",)),
     "claimed": SetSpec("bridge", ("mark", "@nh,64,128"), learned=True),
     "claimants": SetSpec("bridge", ("mark", "ether_addr", "@nh,64,128"), learned=True),

@@ -135,6 +135,7 @@ reach the other's members with this host's address.
 _INET = """\
 	chain m_raw {
 		type filter hook prerouting priority raw; policy accept;
+		FORGET_GUEST
 		iifname "BRIDGES*" goto m_loopback
 		udp dport VXLAN_PORT accept
 		iif "lo" accept
@@ -155,6 +156,7 @@ _INET = """\
 	chain m_forward {
 		type filter hook forward priority filter; policy accept;
 		iifname != "BRIDGES*" oifname != "BRIDGES*" accept
+		FORGET_GUEST
 		iifname . oifname @m_same accept
 		tcp flags syn / syn,rst jump m_clamp
 		iifname @m_internal drop
@@ -208,6 +210,7 @@ _INET = """\
 
 	chain m_containers {
 		UNMARK # with POLICY
+		FORGET_GUEST
 		meta nfproto ipv4 iifname @m_bridges fib saddr type local drop
 		iifname @m_internal goto m_closed
 		ip daddr NAME_SERVER4 goto m_closed
@@ -367,6 +370,11 @@ _BRIDGE = """\
 		meta pkttype != other iifname . oifname @m_loops meta pkttype { broadcast, multicast } drop
 	}
 
+	chain m_input {
+		type filter hook input priority 300; policy accept;
+		iifname @m_guests MARK_GUEST
+	}
+
 	chain m_container_ip {
 		meta l4proto != udp accept
 		th sport 67 iifname != @m_dhcp drop
@@ -447,6 +455,10 @@ routers never forward: ARP, neighbour discovery, redirects, and packets with an 
 source. It also cannot pose as another container to the name server. linklocal.py has the chains for
 link-local addresses that containers choose.
 
+Chain ``input`` marks the frames that guests send to the host, because a tc filter on the bridge drops those
+without the mark (features/guests/keeper.py). The mark thus exists exactly as long as the inet table's rules,
+which clear it. With br_netfilter, the frame has passed their chain ``raw`` already.
+
 Chain ``target`` checks the target address of neighbour discovery. The check has its own chain because nft
 1.0.9 and later list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then
 refuse their own listing: a saved ruleset would not load.
@@ -458,6 +470,8 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
     """Return meshd's nftables tables in nft's syntax, with empty sets, for these gossip and VXLAN ports."""
     usual = vxlan_port == config.VXLAN_PORT
     placeholders = {
+        "MARK_GUEST": marks.nft_set_bits(marks.GUEST),
+        "FORGET_GUEST": f"{_FROM_ANY_CLUSTER} {marks.clear_bits_statement(marks.GUEST)} # with @m_guests",
         "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
         "CLOSED_UDP": _format_port_set({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),
         "CLOSED_TCP": _format_port_set({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),

@@ -83,7 +83,9 @@ ON_HOST = (
         ResourceKind.MARK_BITS, *((each.mask, each.purpose.removesuffix(".")) for each in marks.FIELDS)
     ),
     *_meshd_claims(
-        ResourceKind.MARK_BITS, (marks.POD_VERDICT, "Only inside a bridge: the verdict on a pod's packet")
+        ResourceKind.MARK_BITS,
+        (marks.POD_VERDICT, "Only inside a bridge: the verdict on a pod's packet"),
+        (marks.GUEST, "Only on a host with virtual machines: lets their packets enter the host"),
     ),
     *_meshd_claims(
         ResourceKind.NFT_TABLE,
@@ -95,6 +97,7 @@ ON_HOST = (
         ("meshd_copies", "Disconnects a Compose service's container if its data is on another host"),
         ("meshd_dnsports", "Labels DNS queries from Docker's own bridges"),
         ("meshd_feeds", "Opens the feeds to containers"),
+        ("meshd_guests", "Passes guests' DHCP requests to the daemon, and fits their TCP to the MTU"),
         ("meshd_handover", "Left by an earlier version, and deleted when the daemon starts"),
         ("meshd_host", "Keeps WireGuard clients, and packets for other addresses, from an attached host"),
         ("meshd_kubeproxy", "Lets the policy see through kube-proxy's NAT"),
@@ -159,10 +162,14 @@ ON_HOST = (
     ),
     *_meshd_claims(
         ResourceKind.TC_PREFERENCE,
-        (reserved_numbers.BARRIER_PREFERENCE, "Keeps isolated endpoints closed if nftables is flushed"),
+        (reserved_numbers.BARRIER_PREFERENCE, "Guards isolated endpoints and guests if nftables is flushed"),
         (
             reserved_numbers.SECOND_PASS_PREFERENCE,
             "Passes frames for a path with a small MTU through the bridge again",
+        ),
+        (
+            reserved_numbers.CLOSED_TAP_PREFERENCE,
+            "Drops all that a guest's tap does not pass to its endpoint",
         ),
         (reserved_numbers.ACCELERATION_PREFERENCE, "Acceleration, also on the host's own interface"),
     ),
@@ -183,6 +190,10 @@ ON_HOST = (
         ResourceKind.LOG_GROUP,
         (config.VXLAN_PORT, "Reports oversized packets. The number follows `[vxlan] port`"),
         (reserved_numbers.CONNECTION_LOG_GROUP, "Reports the connections that the policy tracks"),
+        (
+            reserved_numbers.guest_log_group(config.VXLAN_PORT),
+            "Guests' DHCP requests. The number is `[vxlan] port` with its highest bit inverted",
+        ),
     ),
     *_meshd_claims(
         ResourceKind.PACKET_PRIORITY,
@@ -209,6 +220,7 @@ ON_HOST = (
         (parse_packet_priority(reserved_numbers.FROM_NODE), "A packet from a Kubernetes node to a pod"),
         (reserved_numbers.SAMPLED_PRIORITY, "A sample of an accelerated flow"),
         (parse_packet_priority(reserved_numbers.PATH_PROBE), "A probe of the path to another host"),
+        (reserved_numbers.DHCP_REPLY_PRIORITY, "A DHCP reply to a guest"),
         (reserved_numbers.ENTRY_ZONES, "A reply to a forwarded client: the number of its conntrack zone"),
         (reserved_numbers.UNREACHABLE_PRIORITY, "A DNS query that gets an ICMP error as its answer"),
         (
@@ -230,6 +242,7 @@ ON_HOST = (
         (names.VXLAN + _ID, "An overlay's VXLAN device"),
         (names.VETH + _ID, "An endpoint's bridge port"),
         (names.PEER + _ID, "An endpoint's veth, until it moves into the container"),
+        (names.GUEST + _ID, "The end of a guest's veth pair that leads to its tap"),
         (names.CONTAINER_DEVICE + _ID, "An endpoint's macvlan or ipvlan device, until it moves"),
         (names.TUNNEL + _ID, "The WireGuard tunnel"),
         (names.SINK + _ID, "Discards the tunnel's packets while it is down"),

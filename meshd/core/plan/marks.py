@@ -58,6 +58,9 @@ ALL = sum(field.mask for field in FIELDS)
 SECOND_PASS = ACCESS | OWN  # a frame between its two passes through the bridge (clamp.py)
 STAYS_BRIDGED = ACCESS  # an IPv4 fragment that services must not have the host route (clamp.py)
 
+GUEST = 0x4000_0000
+"""Shows that the firewall is loaded, so a guest's packet may enter the host. Unused without guests."""
+
 POD_VERDICT = 0x0080_0000
 """Stands for POD_REPLY inside the policy's bridge table, which also sets it to have a pod's packet refused.
 

@@ -40,6 +40,7 @@ HOST = BRIDGE + "x"
 """The name prefix of --host-access devices. Other firewalls' accept rules for "mo*" cover them too."""
 VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms", "mw"
 SINK = "md"
+GUEST = "mg"  # not in PREFIXES, because the reconciler manages only the other end of that veth pair
 RESOLVED = "moresolved"  # the device on which `meshctl dns host` configures systemd-resolved
 RESOLVED_PEER = "mpresolved"
 PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
@@ -78,6 +79,7 @@ veth = _device_namer(VETH)  # the end of an endpoint's veth pair that stays in t
 peer = _device_namer(
     PEER
 )  # the container end of an endpoint's veth pair, until the caller moves and renames it
+guest = _device_namer(GUEST)  # the same end of a guest's veth pair, which stays on the host
 host = _device_namer(HOST)  # the device that connects the host itself to an overlay network (--host-access)
 shim = _device_namer(SHIM)
 """Names the device that connects the host itself to a macvlan or ipvlan network (--host-access).

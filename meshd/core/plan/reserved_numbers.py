@@ -56,6 +56,7 @@ FALLBACK_METRIC = 4_000_000_000  # so high that any other route to the same pref
 
 BARRIER_PREFERENCE = 53  # low, because an earlier filter could accept a packet first
 SECOND_PASS_PREFERENCE = 54  # after the policy barrier
+CLOSED_TAP_PREFERENCE = 55  # drops the frames that a guest's tap does not pass to its endpoint
 ACCELERATION_PREFERENCE = 65000  # last, because later filters would miss redirected packets
 
 # Conntrack zones and labels
@@ -82,6 +83,12 @@ CALLER_LABEL = 123  # labels connections from outside whose source port is the g
 # NFLOG groups. A cluster's VXLAN port is also the number of its group for oversized packets.
 
 CONNECTION_LOG_GROUP = 7953  # the policy's rules report the connections that they start and stop tracking
+
+
+def guest_log_group(vxlan_port: int) -> int:
+    """Return the NFLOG group for the DHCP requests and oversized packets of a cluster's guests."""
+    return vxlan_port ^ 0x8000
+
 
 # Packet priorities that serve as labels: text for nft, numbers for SO_PRIORITY. A veth clears the priority,
 # so a container cannot forge one.
@@ -112,6 +119,8 @@ SAMPLED_PRIORITY = 0x3E  # a packet that the acceleration's programs pass to the
 
 PATH_PROBE = "0:3f"
 """Lets the daemon's probes reach another host's VXLAN port, which is closed to all other local processes."""
+
+DHCP_REPLY, DHCP_REPLY_PRIORITY = "0:40", 0x40  # the daemon's DHCP reply to a guest
 
 UNREACHABLE_PRIORITY = 0x53_0001  # a datagram that meshd's rule rejects, so that the kernel sends an error
 FIRST_QUERY_LABEL = 0x5300_0000  # XOR a veth's ifindex: the DNS queries from that port of Docker's bridge

@@ -14,6 +14,12 @@ If the namespace is not known, the pair is UNKNOWN_NETNS and the container runti
 
 CLIENT_RUNTIME = "client"  # how ``Attachment.owner`` starts for a WireGuard client (clients/records.py)
 CLIENT_IFNAME = "meshd-client"  # the interface name by which other hosts recognise a client's endpoint
+GUEST_IFNAME = "meshd-guest"  # the same for a virtual machine's endpoint
+
+
+def is_guest(attachment: Attachment) -> bool:
+    """Return whether an endpoint stands for a virtual machine behind a tap."""
+    return attachment.ifname == GUEST_IFNAME and attachment.netns_cookie == UNKNOWN_NETNS
 
 
 def is_wireguard_client(attachment: Attachment) -> bool:

@@ -69,7 +69,7 @@ class End(msgspec.Struct, frozen=True):
 
     ``id`` and ``host`` are hex ids, empty if no endpoint has the address. ``host_name`` and ``host_state``
     are as in `meshctl members`; the state can also be "forgotten". ``is_host`` is true for a host's own
-    endpoint.
+    endpoint, and ``is_guest`` for a virtual machine's.
     """
 
     name: str
@@ -80,6 +80,7 @@ class End(msgspec.Struct, frozen=True):
     host_name: str = ""
     host_state: str = "alive"
     is_host: bool = False
+    is_guest: bool = False
 
 
 class Interface(msgspec.Struct, frozen=True):

@@ -82,7 +82,7 @@ async def attach(ctx: EndpointContext, checked: CheckedRequest) -> AttachedEndpo
                     return await recreate_orphaned_device(cluster, ctx.adoption, existing)
                 return existing
         facts = networks.settings_from_record(network)
-        networks.check_takes_endpoints(cluster, facts)
+        networks.check_takes_endpoints(cluster, facts, despite_drain=checked.moved is not None)
         await firstsync.wait_until_attach_allowed(cluster, network)
         await encryption.require_wireguard_support(cluster, facts)
         check_bridge_port_limit(cluster, network.id, facts.name, facts.driver)
@@ -130,7 +130,7 @@ async def _create_endpoint(ctx: EndpointContext, network: Item, checked: Checked
                 if is_host:  # the reconciler creates the host's own devices from the records
                     await cluster.writer.commit(_build_store_items(cluster, new))
                 elif uplink is None:
-                    await _create_devices_and_records(cluster, new, checked.request.netns.pid)
+                    await _create_devices_and_records(cluster, new, checked)
                 else:
                     await lan.create(cluster, new, uplink, partial(_build_store_items, cluster, new))
         except BaseException:
@@ -257,7 +257,7 @@ def _build_records(
         ifname=request.ifname,
         aliases=tuple(dict.fromkeys(request.aliases)),
         published=tuple(map(str, checked.published)),
-        created_ms=cluster.clock.wall_ms(),
+        created_ms=checked.moved.created_ms if checked.moved else cluster.clock.wall_ms(),
         apart=reserved.allocation.apart,
         labels=checked.labels,
         labels_pending=checked.labels_pending,
@@ -290,12 +290,15 @@ def _build_records(
     return AttachedEndpoint(id_, endpoint, attachment, network, warnings=warnings)
 
 
-async def _create_devices_and_records(cluster: Cluster, new: AttachedEndpoint, pid: int) -> None:
+async def _create_devices_and_records(
+    cluster: Cluster, new: AttachedEndpoint, checked: CheckedRequest
+) -> None:
     """Create the veth pair and the endpoint's other kernel objects, then write its records.
 
     The attach fails if the kernel rejects any object, because the endpoint would have no connectivity. If
-    ``pid`` is not 0, the veth's container end is created directly in the namespace of that process.
+    the request has a pid, the veth's container end is created directly in the namespace of that process.
     """
+    pid = checked.request.netns.pid
     attachment = new.attachment
     name = attachment.ifname if pid else attachment.peer_if
     peer = VethPeerSpec(name, new.endpoint.mac, networks.mtu(cluster, new.network), pid)
@@ -311,6 +314,8 @@ async def _create_devices_and_records(cluster: Cluster, new: AttachedEndpoint, p
                     if pid and device_set_up_by(op) == attachment.host_if:
                         raise _veth_peer_error(new, peer, error)
                     raise await with_explanation(cluster, new.network, op, error)
+                if checked.moved is not None:
+                    await checked.moved.prepare_port(attachment.host_if)
                 await cluster.writer.commit(_build_store_items(cluster, new))
                 return
         except _InterfaceNameTaken:

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import Any
 
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.former import FormerAddresses
@@ -17,4 +18,4 @@ class EndpointContext:
     address_ctx: AddressContext
     former_addresses: FormerAddresses
     adoption: AdoptionState
-    ask_host: Callable[..., Awaitable[object]]  # ``ask`` of hosts/queries.py, whose package imports this one
+    ask_host: Callable[..., Awaitable[Any]]  # ``ask`` of hosts/queries.py, whose package imports this one

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import msgspec
 
 from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.attachments import is_guest
 from meshd.errors import Conflict, InUse
 from meshd.features.endpoints import inherited, lan
 from meshd.features.endpoints.adoption import AdoptionState
@@ -28,13 +29,18 @@ def require_matching_endpoint(
     attachment = tables.attachments[there]
     request = wanted.request
     here = "this host is" if request.netns.cookie == HOST_NETNS else f"{request.ifname} of this namespace is"
+    other_network_hint = "use another --ifname, or detach it"
+    if is_guest(attachment):
+        here = "this tap is"
+        other_network_hint = "detach it first"
+    is_runtime = bool(wanted.owner) and not is_guest(attachment)
     if wanted.owner and attachment.owner != wanted.owner:
         whose = attachment.owner or f"endpoint {endpoint.name}, created by meshctl attach"
         raise InUse(f"{here} already attached: {whose}", "detach it first", [there])
     if endpoint.network != network.id:
         other = tables.network_name(endpoint.network)
         what = f"{here} endpoint {endpoint.name} of network {other}"
-        raise InUse(what, "use another --ifname, or detach it", [there])
+        raise InUse(what, other_network_hint, [there])
     ips = AddressLayout.of(network).parse_requested_ips(request.ips)
     asked = {
         "name": (request.name, endpoint.name),
@@ -48,7 +54,7 @@ def require_matching_endpoint(
         "allow": (_join_sorted(wanted.allow), _join_sorted(attachment.allow)),
         # Labels are not compared if a container runtime asks: the endpoint may have been created by an
         # earlier version of meshd, which ignored labels.
-        "label": ("" if wanted.owner else _join_sorted(wanted.labels), _join_sorted(endpoint.labels)),
+        "label": ("" if is_runtime else _join_sorted(wanted.labels), _join_sorted(endpoint.labels)),
     }
     differing = [
         f"{key} is {is_ or 'none'}, not {want}" for key, (want, is_) in asked.items() if want and want != is_

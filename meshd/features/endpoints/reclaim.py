@@ -49,7 +49,7 @@ async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitabl
             ended = await endpoints_of_dead_containers(cluster, holders)
             if not ended or (isinstance(error, InUse) and ended != holders):
                 if isinstance(error, InUse):
-                    error.hint += _forget_failed_host_hint(cluster, holders)
+                    error.hint += forget_failed_host_hint(cluster, holders)
                 raise
             await detach_vanished_endpoints(ctx, sorted(ended))
             if ended & cluster.attachments.keys():
@@ -76,7 +76,7 @@ async def release_if_ended(ctx: EndpointContext, id_: EndpointId) -> bool:
     return id_ not in ctx.cluster.endpoints
 
 
-def _forget_failed_host_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
+def forget_failed_host_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
     """Return advice to forget the host of a conflicting endpoint if that host has failed, otherwise ""."""
     for host in sorted({tables.endpoints[id_].host for id_ in holders if id_ in tables.endpoints}):
         member = tables.members.get(host)

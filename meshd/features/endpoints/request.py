@@ -4,7 +4,7 @@ CNI's ADD and Docker's CreateEndpoint are converted to the same request as the b
 """
 
 import re
-from collections.abc import Sequence, Set
+from collections.abc import Awaitable, Callable, Sequence, Set
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -80,6 +80,14 @@ class RequestingContainer(NamedTuple):
     formers: Sequence[FormerAddress] = ()  # the addresses that it should get if one is free, best first
 
 
+class MovedEndpoint(NamedTuple):
+    """What an endpoint brings along from another host."""
+
+    created_ms: int  # stays the same, so that other hosts keep its connections (staleflows.py)
+    # Called with the name of the new bridge port, before any other host knows the endpoint.
+    prepare_port: Callable[[str], Awaitable[None]]
+
+
 class CheckedRequest(NamedTuple):
     """A validated attach request, with details that only the daemon's internal callers supply."""
 
@@ -98,6 +106,7 @@ class CheckedRequest(NamedTuple):
     requester: RequestingContainer = RequestingContainer()
     pod_uid: str = ""  # set for a Kubernetes pod
     pod_labels: tuple[str, ...] = ()  # the keys of the ``labels`` that were copied from that pod
+    moved: MovedEndpoint | None = None  # set for a guest that has migrated, and already runs on this host
 
 
 class AttachedEndpoint(NamedTuple):

@@ -7,20 +7,24 @@ table, so addresses are collected for a periodic job, unless one is assigned aga
 
 from typing import NamedTuple
 
+from meshd.config import GUEST_HANDOVER_S
 from meshd.core.plan.changes.stale_flows import FlowInvalidatingChanges
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.addresses.singles import occupied_indices
+from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.store import Change
 from meshd.model import Endpoint, EndpointId
 from meshd.system.agent.cluster import Cluster
 
 EVERY_S = 5.0
+GUEST_SPARED_S = GUEST_HANDOVER_S + 1  # services need the entries to reset their connections
 
 
 class _EndpointIdentity(NamedTuple):
     id: EndpointId
     mac: bytes
     created_ms: int
+    spared_until: float  # a guest may be migrating, and keeps its flows until then
 
 
 class StaleFlowCleaner:
@@ -43,7 +47,9 @@ class StaleFlowCleaner:
             and before.created_ms == after.created_ms
         )
         if isinstance(before, Endpoint) and not is_same and self._may_have_local_flows(change, before):
-            self._released |= dict.fromkeys(before.ips, _EndpointIdentity(id_, before.mac, before.created_ms))
+            spared_until = self._cluster.clock.now() + GUEST_SPARED_S if before.ifname == GUEST_IFNAME else 0
+            former = _EndpointIdentity(id_, before.mac, before.created_ms, spared_until)
+            self._released |= dict.fromkeys(before.ips, former)
             # The record of the address's next holder may have overtaken the tombstone.
             for network, index in occupied_indices(before):
                 for holder in self._cluster.usage.of(network).holders.get(index, ()):
@@ -60,6 +66,7 @@ class StaleFlowCleaner:
             if former.mac == endpoint.mac and (former.id != id_ or former.created_ms == endpoint.created_ms):
                 del self._released[ip]
             else:
+                self._released[ip] = former._replace(spared_until=0)
                 self._cluster.tasks.background(self.delete)
 
     def _may_have_local_flows(self, change: Change, ended: Endpoint) -> bool:
@@ -74,8 +81,10 @@ class StaleFlowCleaner:
 
     async def delete(self) -> None:
         """Delete the entries of all released addresses. Call every EVERY_S. Raises KernelError."""
-        released = frozenset(self._released)
-        self._released.clear()
+        now = self._cluster.clock.now()
+        released = frozenset(ip for ip, former in self._released.items() if former.spared_until <= now)
+        for ip in released:
+            del self._released[ip]
         if released:
             forget = self._cluster.kernel.forget_connections
             await self._cluster.reconciler.in_kernel_thread(

@@ -17,6 +17,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names
 from meshd.core.plan.objects import ContainerInterface
+from meshd.core.state.attachments import is_guest
 from meshd.model import HOST_NETNS, EndpointId, text_first, text_id, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
 
@@ -154,7 +155,7 @@ class LocalChecks:
         endpoint = self._cluster.endpoints.get(id_)
         # A missing interface is no fault. Either it has not been moved into its container yet, or it was
         # deleted and the endpoint will be released.
-        if at is None or endpoint is None or found is None:
+        if at is None or endpoint is None or found is None or is_guest(at):
             return ""
         called = f"{endpoint.name or text_id(id_)[:8]}'s interface {found.name}"
         if not found.up:

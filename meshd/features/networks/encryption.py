@@ -1,16 +1,21 @@
 """Checks that this host supports encrypted networks, and reports problems with them."""
 
+import socket
+from contextlib import suppress
+
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.core.plan import names
+from meshd.core.plan import names, tunnel
 from meshd.core.plan.changes.ops import SetFirewall
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.errors import KernelError, Unavailable
-from meshd.model import Network, NetworkId, text_first
+from meshd.model import Network, NetworkId, text_first, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.servers import members_called_through_nat
 from meshd.system.kernel.wireguard.tunnel import GET_WIREGUARD
+
+_DISCARD_PORT = 9
 
 
 async def require_wireguard_support(cluster: Cluster, network: Network) -> None:
@@ -49,6 +54,22 @@ TUNNEL_DOWN = AlarmKind("tunnel-down")
 def tunnel_error(reconciler: Reconciler, network: Network) -> KernelError | None:
     """Return the WireGuard error that keeps an encrypted network's packets from leaving this host, if any."""
     return reconciler.tunnels.trouble if is_encrypted(network) else None
+
+
+async def start_handshakes(cluster: Cluster, network: NetworkId) -> None:
+    """If a network is encrypted, set up the tunnel, and a WireGuard session with each of the network's hosts.
+
+    A peer that had a session with an earlier tunnel of this host would otherwise keep using it for seconds.
+    """
+    if network not in cluster.networks or not is_encrypted(cluster.networks[network]):
+        return
+    cluster.reprogram(network)
+    await cluster.reconciler.settled()
+    for host in cluster.endpoints.hosts_on_network(network) - {cluster.me}:
+        with suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:
+            sock.sendto(
+                b"", socket.MSG_DONTWAIT, (text_ip(tunnel.address(cluster.mark, host)), _DISCARD_PORT)
+            )
 
 
 def uses_encrypted_network(cluster: Cluster) -> bool:

@@ -148,7 +148,7 @@ def mtu(cluster: Cluster, network: Item) -> int:
     return desired.network_mtu(cluster.view(), settings_from_record(network))
 
 
-def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
+def check_takes_endpoints(cluster: Cluster, facts: Network, *, despite_drain: bool = False) -> None:
     """Raise an error if a network cannot take a new endpoint on this host.
 
     Raises Conflict if the network is being removed. Raises Unavailable if this host is draining, or has
@@ -157,7 +157,7 @@ def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
     check_allocation_enabled(cluster.alarms)
-    if cluster.draining:
+    if cluster.draining and not despite_drain:
         raise Unavailable("this host is draining and takes no new endpoints", "meshctl undrain")
 
 

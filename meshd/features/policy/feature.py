@@ -25,6 +25,7 @@ from meshd.features.policy.editor import Editor
 from meshd.features.policy.enforce import barrier, enforceable, propagation
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
+from meshd.features.policy.enforce.handover import ConnectionHandover
 from meshd.features.policy.enforce.ledger import EnforcedChangeLedger
 from meshd.features.policy.enforce.tracker import ConnectionTracker
 from meshd.features.policy.enforce.untracked import StaleEntryRemover, record_incomplete
@@ -89,6 +90,9 @@ class PolicyFeature(Feature):
         publishing = self.data_plane.balancer.publishing
         self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
+        table = f"{names.nft_table_name(cluster.settings.vxlan.port)}_{self.enforcer.tables.name}"
+        self.connections = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
+        self.handover = ConnectionHandover(cluster, self.enforcer.tables, self.connections)
         scope = self.enforcer.tables.scope
         self.policy_ctx = PolicyContext(cluster, policies, services, resolver, other, publishing, scope)
         self.domain_rules = DomainRuleEnforcer(cluster, resolver, static_names, policies)
@@ -234,8 +238,7 @@ class PolicyFeature(Feature):
         cluster = self.cluster
         enforcer = self.enforcer
         tables = enforcer.tables
-        table = f"{names.nft_table_name(cluster.settings.vxlan.port)}_{tables.name}"
-        copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
+        copy = self.connections
         tracker = ConnectionTracker(cluster, tables, copy)
         remover = StaleEntryRemover(tables, copy)
         tables.restore = remover.restore

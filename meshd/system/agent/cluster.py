@@ -267,7 +267,8 @@ class Cluster(LiveTables):
 
         ``attaching`` lists networks that count as in use because an endpoint is being attached to them.
         """
-        in_use = {*self.networks_in_use(), *attaching}
+        expected = (id_ for networks in self.hooks.expected_networks for id_ in networks())
+        in_use = {*self.networks_in_use(), *attaching, *expected}
         encrypted = [id_ for id_ in in_use if id_ in self.networks and is_encrypted(self.networks[id_])]
         topology = self.node.routes.topology
         if not (encrypted or topology.needs_tunnel or self._keeps_tunnel):

@@ -99,6 +99,8 @@ class Hooks:
     """Functions that add the feature's objects to the state from which the reconciler plans."""
     networks_in_use: Sequence[Callable[[], Iterable[NetworkId]]] = ()
     """Functions that name networks which this host needs even without an endpoint on them."""
+    expected_networks: Sequence[Callable[[], Iterable[NetworkId]]] = ()
+    """Functions that name networks on which an endpoint is about to arrive. Only their tunnel is set up."""
     blocks_deletions: Sequence[Callable[[], bool]] = ()
     """While one of these functions returns True, the reconciler deletes no kernel objects."""
     allows_first_sync: Sequence[Callable[[HostId, Address], Awaitable[bool]]] = ()
@@ -129,6 +131,7 @@ class HookRegistry:
         self._missing: list[Callable[[], Awaitable[list[objects.Finding]]]] = []
         self.extend_view: list[Callable[[View], View]] = []
         self.networks_in_use: list[Callable[[], Iterable[NetworkId]]] = []
+        self.expected_networks: list[Callable[[], Iterable[NetworkId]]] = []
         self.blocks_deletions: list[Callable[[], bool]] = []
         self.allows_first_sync: list[Callable[[HostId, Address], Awaitable[bool]]] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
@@ -148,6 +151,7 @@ class HookRegistry:
         self._missing += hooks.missing
         self.extend_view += hooks.extend_view
         self.networks_in_use += hooks.networks_in_use
+        self.expected_networks += hooks.expected_networks
         self.blocks_deletions += hooks.blocks_deletions
         self.allows_first_sync += hooks.allows_first_sync
         self.checks += hooks.checks

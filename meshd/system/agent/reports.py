@@ -46,6 +46,12 @@ class ForeignDevicesChanged(NamedTuple):
     device: str = ""  # empty if any device may have changed
 
 
+class FiltersDeleted(NamedTuple):
+    """Another program has deleted tc filters, which may be meshd's, from a device."""
+
+    device: str
+
+
 class VethStateChanged(NamedTuple):
     """The host ends of these veth pairs may have vanished, or lost or gained their carrier."""
 

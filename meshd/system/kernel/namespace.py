@@ -50,6 +50,7 @@ from meshd.system.kernel.rtnetlink.tunnelroutes import TunnelRoutes
 from meshd.system.kernel.wireguard.tunnel import Wireguard
 
 if TYPE_CHECKING:
+    from meshd.system.kernel.devices.taps import Taps
     from meshd.system.kernel.host.lanaddresses import LanAddresses
 
 
@@ -97,6 +98,13 @@ class Namespace:
         from meshd.system.kernel.host.lanaddresses import LanAddresses
 
         return LanAddresses(self._netlink)
+
+    @cached_property
+    def taps(self) -> "Taps":
+        """Connects guests' taps. Its only user has already loaded the module."""
+        from meshd.system.kernel.devices.taps import Taps
+
+        return Taps(self._netlink)
 
     def close(self) -> None:
         """Close the sockets. Kernel objects are left in place."""

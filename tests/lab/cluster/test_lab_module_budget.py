@@ -14,7 +14,8 @@ from meshd.system.agent.housekeeping import HOUSEKEEPING_S
 
 OTHER_MODULES_MAX = 360  # libraries and the standard library; the number varies with Python's version
 NEVER_LOADED = {"asyncio", "httpx", "prometheus_client", "pyroute2", "rich", "ssl"}
-UNUSED_FEATURES = ("meshd.features.clients", "meshd.features.lanaddress")  # only their feature.py is loaded
+# Only their feature.py is loaded.
+UNUSED_FEATURES = ("meshd.features.clients", "meshd.features.guests", "meshd.features.lanaddress")
 
 
 def test_an_idle_daemon_stays_within_its_budget_of_modules(lab2, attach, new_network):

@@ -323,4 +323,5 @@ def test_every_command_there_is_is_in_a_table_of_these_tests() -> None:
 
     here = "".join(path.read_text() for path in Path(__file__).parents[1].rglob("test_lab_*.py"))
     elsewhere = {"install", "uninstall", "help"}  # these need no daemon, so unit tests cover them
+    elsewhere |= {"libvirt"}  # tests/real has libvirt call it
     assert [name for name in KNOWN if name not in elsewhere and not re.search(rf'"{name}\b', here)] == []

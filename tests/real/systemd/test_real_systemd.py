@@ -81,7 +81,9 @@ def test_the_package_brings_whole_man_pages_and_every_file_that_its_manual_links
     assert {place / "ARCHITECTURE.md", place / "docs/operation/../../configs/ansible.yml"} <= {*links}
     assert [link for link in links if not link.exists()] == []
     named = lan.hosts[0].sh("zgrep -h -A1 'SH NAME' /usr/share/man/man1/meshctl*")
-    assert "Attach a network namespace to NETWORK (default: bridge)" in named  # not cut
+    assert (
+        "Attach a network namespace, a virtual machine or this host to NETWORK (default: bridge)" in named
+    )  # not cut
 
 
 def test_lintian_finds_no_error_in_the_package(packages: dict[str, Path]) -> None:

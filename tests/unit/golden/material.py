@@ -93,6 +93,7 @@ from meshd.model import (
     Takeover,
     Unchecked,
     Version,
+    WaitingGuest,
 )
 
 A, B, NET, END, SESSION = (bytes([n]) * 16 for n in (0xA0, 0xB0, 0xC0, 0xD0, 0xE0))
@@ -290,6 +291,10 @@ LOCAL_ITEMS: dict[str, Item] = {
     "local-isolation": Item(Kind.LOCAL_ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),
     "local-isolation-removed": Item(Kind.LOCAL_ISOLATION, B, Version(0, 1, A), ISOLATION, dead=True),
     "lost-address": Item(Kind.LOST_ADDRESS, B, Version(0, 0, A), LostAddress(NET, "web", 5, (V4,), 9, True)),
+    "waiting-guest": Item(
+        Kind.WAITING_GUEST, B, Version(0, 0, A),
+        WaitingGuest("boot", "vnet0", 7, NET, "vm1", ("db",), (V4,), bytes(range(6)), ("22:22/tcp",), ("role=db",), 9, ("forwarding",), True, 3),
+    ),
     "replaced": Item(Kind.REPLACED, B, Version(0, 0, A), Replaced(b"a record")),
     "local-client": Item(Kind.LOCAL_CLIENT, b"\x7c" * 16, Version(0, 1, A), Client(NET, A, "laptop", b"k" * 32, 17950, (V4,), ("role=admin",))),
     "noticed": Item(Kind.NOTICED, B, Version(0, 7, A), Noticed(7)),

@@ -12,7 +12,7 @@ A translated connection does not survive the deletion of its entry, so an entry 
 wrong. Flushing nftables leaves all entries valid.
 """
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Set
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Set
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from meshd.core.plan import names
 from meshd.core.plan.elements import (
     PROTOCOLS,
     SetElementKey,
+    device_name_in_key,
     unpack_key_fields,
     unpack_value_fields,
     virtual_ip_element,
@@ -92,14 +93,16 @@ class FlowInvalidatingChanges(NamedTuple):
 
 
 def flow_changes_for_elements(
-    puts: Mapping[SetElementKey, bytes], gone: Iterable[SetElementKey], have: Container[SetElementKey] = ()
+    puts: Mapping[SetElementKey, bytes], gone: Collection[SetElementKey], have: Container[SetElementKey] = ()
 ) -> FlowInvalidatingChanges:
     """Return the changes that matter to conntrack when nftables set elements are added and deleted.
 
     ``puts`` holds the added elements, ``gone`` the deleted ones, and ``have`` all current ones. A virtual
-    address (``--opt vip=``) never counts as released, because another endpoint may be using it.
+    address (``--opt vip=``) never counts as released, because another endpoint may be using it. Nor does
+    a guest's, because it may be migrating (endpoints/staleflows.py).
     """
-    given_up = _endpoint_addresses(gone)
+    guests = {device_name_in_key(of) for of in gone if of.set == "guests"}
+    given_up = _endpoint_addresses(of for of in gone if not (guests and device_name_in_key(of) in guests))
     if given_up:
         given_up -= {ip for ip in given_up if virtual_ip_element(ip) in have} | _endpoint_addresses(puts)
     return FlowInvalidatingChanges(tuple(_published_ports(puts)), frozenset(given_up))

@@ -74,6 +74,8 @@ def check_legs(legs: Iterable[LegEvidence]) -> Iterator[Finding]:
 
 def remote_trace_advice(path: PathEvidence, end: End) -> str:
     """Return advice to repeat the trace on ``end``'s host, where meshctl can inspect ``end``'s container."""
+    if end.is_guest:
+        return "log in to the virtual machine"
     # Name endpoints by id, because replicas share a name. To trace IPv6, the target must be given by address.
     by_address = ":" in path.target.ip or not path.target.id
     target = path.target.ip if by_address else path.target.id[:12]
@@ -81,10 +83,17 @@ def remote_trace_advice(path: PathEvidence, end: End) -> str:
     return f"as root on {end.host_name}: {command}"
 
 
+def guest_advice(end: End) -> str:
+    """Return the first thing to check if a virtual machine does not answer."""
+    return f"check that {end.name} is running and has the address {end.ip}"
+
+
 def inside_container_fault(path: PathEvidence, end: End, detail: str) -> Fault:
     """Report that the fault is somewhere inside ``end``'s container, and tell the user how to look for it."""
     remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
-    if end.id not in path.inside:
+    if end.is_guest:
+        remedy = f"{guest_advice(end)}; {remedy}"
+    elif end.id not in path.inside:
         remedy += f"; this command inspects them, {remote_trace_advice(path, end)}"
     return Fault(Cause.CONTAINER, detail, end.host_name, remedy)
 

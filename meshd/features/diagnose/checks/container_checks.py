@@ -6,7 +6,7 @@ from ipaddress import ip_address, ip_network
 
 from meshd import shell
 from meshd.features.diagnose.checks import causes
-from meshd.features.diagnose.checks.checks import inside_container_fault, remote_trace_advice
+from meshd.features.diagnose.checks.checks import guest_advice, inside_container_fault, remote_trace_advice
 from meshd.features.diagnose.facts import Device, End, PathEvidence, Step
 from meshd.features.diagnose.faults import (
     Cause,
@@ -181,7 +181,8 @@ def check_target_port(path: PathEvidence) -> Iterator[Finding]:
             advice = remote_trace_advice(path, end)
             if path.original:
                 advice = f"as root on {end.host_name}: {path.original}"
-            remedy = f"look inside {end.name} {advice}; if nothing listens, {remedy}"
+            where = end.name if end.is_guest else f"{end.name} {advice}"
+            remedy = f"look inside {where}; if nothing listens, {remedy}"
         yield Fault(Cause.PORT, detail, end.host_name, remedy)
     elif reply is None and answer in ("silent", "unreachable"):
         remedy = f"look at the firewall and routes in {end.name}, "
@@ -191,8 +192,11 @@ def check_target_port(path: PathEvidence) -> Iterator[Finding]:
         yield from causes.route_bypasses_bridge(
             FaultLocation(end.host_name), route, bridge, path.subnet, path.network
         )
-        devices = [survey.devices.get(f"port {end.id}"), bridge]
+        # A guest's bridge always has a tc filter, which is meshd's own.
+        devices = [survey.devices.get(f"port {end.id}"), None if end.is_guest else bridge]
         detail = f"{end.name} does not answer its own host"
+        if end.is_guest:
+            remedy = f"{guest_advice(end)}; {remedy}"
         if path.port and answer == "silent":
             detail += f": a firewall in {end.name} or on {end.host_name} may drop {path.service}"
             detail += ", or its backlog may be full"

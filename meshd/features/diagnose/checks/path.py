@@ -226,6 +226,9 @@ def _check_probe_legs(path: PathEvidence) -> Iterator[Finding]:
 
 def no_probe_sent_step(source: End, *arguments: object, inconclusive: bool = False) -> Step:
     """Report that the source sent no probe. ``arguments`` follow FROM in the command that sends one."""
+    if source.is_guest:
+        detail = "not tried: meshd cannot send from inside a virtual machine"
+        return Step("reply", "unknown", detail, source.host_name, f"for a proof, call it from {source.name}")
     remedy = f"for a proof, as root on {source.host_name}: {shell.meshctl('trace', source.name, *arguments)}"
     if inconclusive:
         detail = f"no probe was sent from {source.name} itself, so this trace may have missed the cause"

@@ -186,7 +186,7 @@ async def _inspect_local_interfaces(cluster: Cluster, request: EvidenceRequest) 
     interfaces: dict[str, Interface] = {}
     for end in request.ends:
         attachment = cluster.attachments.get(bytes.fromhex(end.id))
-        if attachment is None or attachment.netns_cookie == HOST_NETNS:
+        if attachment is None or attachment.netns_cookie == HOST_NETNS or end.is_guest:
             continue
         device = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, attachment.host_if)
         if device is not None:

@@ -14,6 +14,7 @@ from meshd.core.plan import names
 from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.state import compose
+from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.labels import Labels
 from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.core.state.networks import vips
@@ -450,6 +451,7 @@ def endpoint_as_path_end(tables: Tables, id_: EndpointId, family: int = 0) -> En
     endpoint = tables.endpoints[id_]
     ip = min(endpoint.ips, key=lambda each: len(each) != family, default=b"")
     end = replace(host_as_path_end(tables, endpoint.host), name=endpoint.name or id_.hex()[:8])
+    end = replace(end, is_guest=endpoint.ifname == GUEST_IFNAME)
     is_host = endpoint.ifname == names.host(endpoint.network)
     return replace(
         end, ip=text_ip(ip) if ip else "", id=id_.hex(), mac=endpoint.mac.hex(":"), is_host=is_host

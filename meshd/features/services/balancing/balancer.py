@@ -3,6 +3,7 @@
 ``refresh`` recomputes one service. The ruleset compares its new and old elements, and writes the difference.
 """
 
+import math
 from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
 
@@ -10,6 +11,7 @@ from meshd.core.plan import names, portranges
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex
+from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.indexed import discard_nested, pop_nested
 from meshd.core.state.readiness import Flows
@@ -48,6 +50,8 @@ class Balancer:
         self._verdicts: dict[ServiceId, dict[bytes, Flows]] = {}
         self.gone: set[bytes] = set()
         """The addresses of detached remote backends, whose conntrack entries have yet to be deleted."""
+        self.gone_guests: dict[bytes, float] = {}
+        """The addresses of detached guests, and when each joins ``gone``. The data plane sets that time."""
         self.drained: set[tuple[ServiceId, bytes]] = set()
         """The addresses of the draining backends whose flows have just begun to move, with their services."""
         # Each service's present and former backends. If a service's selector no longer matches an endpoint,
@@ -127,10 +131,13 @@ class Balancer:
         ):
             for service in list(self._routed_for[id_]):
                 self._unroute_backend(service, id_)
-            if before.host != self._me:  # the reconciler already clears conntrack for local endpoints
+            if before.ifname == GUEST_IFNAME:
+                self.gone_guests |= dict.fromkeys(before.ips, math.inf)
+            elif before.host != self._me:  # the reconciler already clears conntrack for local endpoints
                 self.gone.update(before.ips)
-        if after is not None and self.gone:
-            self.gone.difference_update(after.ips)
+        for ip in after.ips if after is not None else ():
+            self.gone.discard(ip)
+            self.gone_guests.pop(ip, None)
 
     def _follow_host_endpoint(self, network: NetworkId) -> None:
         """Update the elements that depend on whether this host has an endpoint of its own on a network."""

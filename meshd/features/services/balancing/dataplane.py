@@ -9,6 +9,7 @@ import trio
 
 from meshd import shell
 from meshd.alarms import AlarmKind
+from meshd.config import GUEST_HANDOVER_S
 from meshd.core.plan.changes.kinds import NFT
 from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowInvalidatingChanges, TcpConnection
 from meshd.core.plan.kerneloptions import MissingOptionError
@@ -121,16 +122,27 @@ class DataPlane:
     async def run_cleanup(self) -> None:
         """After each change, check that newly published ports are free and delete stale conntrack entries."""
         while True:
-            with trio.move_on_at(min(self._answering.values(), default=math.inf)):
+            deadlines = (*self._answering.values(), *self.balancer.gone_guests.values())
+            with trio.move_on_at(min(deadlines, default=math.inf)):
                 await self._chores.wait()
             self._chores = trio.Event()
             for id_, ip in [key for key, until in self._answering.items() if until <= trio.current_time()]:
                 del self._answering[id_, ip]
                 self.balancer.schedule_flow_cleanup(id_)
+            self._give_up_on_guests()
             try:
                 await self._check_ports_and_flows()
             except KernelError as error:
                 log.warning("services not fully programmed", error=error.what, seldom=True)
+
+    def _give_up_on_guests(self) -> None:
+        """Have a detached guest's connections reset, once it has had the time to migrate."""
+        guests = self.balancer.gone_guests
+        for ip, until in [*guests.items()]:
+            guests[ip] = min(until, trio.current_time() + GUEST_HANDOVER_S)
+            if until <= trio.current_time():
+                del guests[ip]
+                self.balancer.gone.add(ip)
 
     async def settled(self) -> list[str]:
         """Wait until this host's kernel reflects all changes so far. Return warnings about failures."""

@@ -72,6 +72,8 @@ class NetlinkEventListener:
             return
         if event.what == "link" and event.name.startswith(names.VETH):
             self._report(reports.VethStateChanged({event.name}))
+        if event.what == "firewall" and event.name and not event.mine:
+            self._report(reports.FiltersDeleted(event.name))
         if _affects_other_firewalls(event):
             self._firewall_checks.request(now)
         foreign_device = event.what in ("link", "address") and not names.looks_like_meshd_device(event.name)

@@ -1,6 +1,8 @@
 """Reads an endpoint's interface inside its container, without entering the container (see containers.py)."""
 
+from meshd.core.plan import names
 from meshd.core.plan.objects import ContainerInterface
+from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.errors import KernelError
 from meshd.model import text_ip
 from meshd.system.kernel.devices import lanlinks, linkdump
@@ -9,11 +11,17 @@ from meshd.system.kernel.rtnetlink import addresses
 
 
 def read_veth_container_end(link: netlink.Netlink, port: str) -> ContainerInterface | None:
-    """Return the container end of a veth pair, or None if either end is gone. Raises KernelError."""
+    """Return the container end of a veth pair, or None if either end is gone. Raises KernelError.
+
+    A guest's own interface cannot be read, so the end that leads to its tap stands for it, without addresses.
+    """
     here = linkdump.read_device(link, port)
-    return (
-        read_device_in_namespace(link, here.nsid, here.peer, up=here.up) if here and here.elsewhere else None
-    )
+    if here is None:
+        return None
+    if here.elsewhere:
+        return read_device_in_namespace(link, here.nsid, here.peer, up=here.up)
+    far = linkdump.read_device(link, names.GUEST + port.removeprefix(names.VETH))
+    return far and ContainerInterface(GUEST_IFNAME, here.up and far.up, (), far.mac, here.ifindex)
 
 
 def read_device_in_namespace(

@@ -141,9 +141,10 @@ class BarrierFilterManager:
 
     def _read(self, links: Mapping[str, Link]) -> dict[FilterAttachPoint, bytes]:
         # A device that another program has renamed is left alone, and so keeps its filters.
-        return tcfilters.read(
+        found = tcfilters.read(
             self._netlink, self._ifindexes_by_name(filter(names.looks_like_meshd_device, links))
         )
+        return {slot: program for slot, program in found.items() if slot.handle != barrier.GUESTS}
 
     def _sync_filters(self, links: Mapping[str, Link]) -> None:
         wanted = barrier.desired_filters(self._guarded | self.inherited, links)

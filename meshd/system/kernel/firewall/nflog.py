@@ -36,11 +36,14 @@ class LoggedPacket(NamedTuple):
 class PacketLog:
     """The packets of one NFLOG group. They wait in the socket, and are lost once its buffer is full."""
 
-    def __init__(self, group: int) -> None:
-        """Start listening. Raises KernelError. If another process has the group, nothing ever arrives."""
+    def __init__(self, group: int, copy_bytes: int = _COPY_BYTES) -> None:
+        """Start listening for the first ``copy_bytes`` of each packet. Raises KernelError.
+
+        If another process has the group, nothing ever arrives.
+        """
         settings = (
             frames.pack_attribute(NFULA_CFG_CMD, bytes([NFULNL_CFG_CMD_BIND])),
-            frames.pack_attribute(NFULA_CFG_MODE, struct.pack("!IBx", _COPY_BYTES, NFULNL_COPY_PACKET)),
+            frames.pack_attribute(NFULA_CFG_MODE, struct.pack("!IBx", copy_bytes, NFULNL_COPY_PACKET)),
             frames.pack_attribute(NFULA_CFG_NLBUFSIZ, _BATCH_BYTES.to_bytes(4, "big")),
             frames.pack_attribute(NFULA_CFG_TIMEOUT, _BATCH_CENTISECONDS.to_bytes(4, "big")),
         )

@@ -2,11 +2,11 @@
 
 The egress filter redirects a frame to the device's own ingress, which is the only redirection that drops the
 frame's route as well as its conntrack entry. The ingress filter then hands the frame to the bridge. Both are
-inert without the nftables rules that set the mark. Layout: linux/tc_act/tc_mirred.h.
+inert without the nftables rules that set the mark.
 """
 
-import struct
 from collections.abc import Iterable, Sequence, Set
+from typing import get_args
 
 from meshd.core.plan import names
 from meshd.core.plan.barrier import FilterAttachPoint, Hook, mark_match_program
@@ -19,13 +19,7 @@ from meshd.errors import KernelError
 from meshd.model import NetworkId
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import tcfilters
-from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink
-
-TCA_BPF_ACT, TCA_ACT_KIND, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS = 1, 1, 2, 2
-TC_ACT_STOLEN = 4
-_REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
-_MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
 
 _IS_MARKED = mark_match_program(SECOND_PASS, SECOND_PASS)
 
@@ -69,7 +63,7 @@ def missing_filters(link: Netlink, wanted: Iterable[NetworkId]) -> list[Finding]
     return [
         Finding("tc", f"filter dev {name} {hook} pref {SECOND_PASS_PREFERENCE} (narrow path)", WHY_ABSENT)
         for name in sorted(devices)
-        for hook in _REDIRECT
+        for hook in get_args(Hook)
         if FilterAttachPoint(name, hook, 1) not in present
     ]
 
@@ -84,7 +78,5 @@ def _raise_tc_error(what: str, answers: Sequence[KernelError | None], option: Op
 
 def _redirect_filter_request(slot: FilterAttachPoint, device: int, hook: Hook, target: int) -> bytes:
     """Pack a request for the filter that redirects marked frames to a hook of the device ``target``."""
-    parameters = frames.pack_attribute(TCA_MIRRED_PARMS, _MIRRED.pack(TC_ACT_STOLEN, _REDIRECT[hook], target))
-    action = frames.pack_string(TCA_ACT_KIND, "mirred") + frames.pack_nested(TCA_ACT_OPTIONS, parameters)
-    actions = frames.pack_nested(TCA_BPF_ACT, frames.pack_nested(1, action))
+    actions = tcfilters.redirect_action(hook, target)
     return tcfilters.add_filter_request(slot, device, _IS_MARKED, SECOND_PASS_PREFERENCE, actions)

@@ -1,6 +1,6 @@
 """Reads and writes meshd's tc filters, which are classic BPF programs on a clsact qdisc (tc-bpf(8)).
 
-Layout: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h.
+Layout: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h, linux/tc_act/tc_mirred.h.
 """
 
 import errno
@@ -10,7 +10,11 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from meshd.core.plan.barrier import INSTRUCTION, PASS, FilterAttachPoint, Hook
 from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MissingOptionError, Option
-from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE
+from meshd.core.plan.reserved_numbers import (
+    ACCELERATION_PREFERENCE,
+    BARRIER_PREFERENCE,
+    CLOSED_TAP_PREFERENCE,
+)
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink
@@ -19,11 +23,15 @@ RTM_NEWQDISC, RTM_DELQDISC, RTM_GETQDISC = 36, 37, 38
 RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 44, 45, 46
 TCA_KIND, TCA_OPTIONS = 1, 2
 TCA_BPF_OPS_LEN, TCA_BPF_OPS, TCA_BPF_FLAGS, TCA_BPF_FLAGS_GEN = 4, 5, 8, 9
+TCA_BPF_ACT, TCA_ACT_KIND, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS = 1, 1, 2, 2
+TC_ACT_STOLEN = 4
 ACT_DIRECT, SKIP_HW, ETH_P_ALL = 1, 1, 3
 CLSACT_HANDLE, TC_H_CLSACT = 0xFFFF0000, 0xFFFFFFF1
 
 TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
 _PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
+_REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
+_MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
 _GONE = (errno.ENOENT, errno.ENODEV)
 _UNKNOWN_KIND = (errno.ENOENT, errno.EOPNOTSUPP)
 
@@ -34,7 +42,7 @@ def deleted_filter_ifindex(kind: int, message: bytes) -> int:
     ``message`` has no netlink header. Deleting the qdisc counts too, because it takes the filters along.
     """
     _, index, handle, _, info = TCMSG.unpack_from(message)
-    preferences = (0, BARRIER_PREFERENCE, ACCELERATION_PREFERENCE)  # 0 stands for all
+    preferences = (0, BARRIER_PREFERENCE, CLOSED_TAP_PREFERENCE, ACCELERATION_PREFERENCE)  # 0 stands for all
     ours = handle == CLSACT_HANDLE if kind == RTM_DELQDISC else info >> 16 in preferences
     return int(index) if ours else 0
 
@@ -129,6 +137,13 @@ def _pack_filter_header(slot: FilterAttachPoint, index: int, preference: int) ->
 def delete_filter_request(slot: FilterAttachPoint, index: int, preference: int = BARRIER_PREFERENCE) -> bytes:
     """Pack a request that deletes a filter."""
     return frames.pack_request(RTM_DELTFILTER, frames.ACK, _pack_filter_header(slot, index, preference))
+
+
+def redirect_action(hook: Hook, target: int) -> bytes:
+    """Pack the action that moves a frame to a hook of the device ``target``, or drops it if that is gone."""
+    parameters = frames.pack_attribute(TCA_MIRRED_PARMS, _MIRRED.pack(TC_ACT_STOLEN, _REDIRECT[hook], target))
+    action = frames.pack_string(TCA_ACT_KIND, "mirred") + frames.pack_nested(TCA_ACT_OPTIONS, parameters)
+    return frames.pack_nested(TCA_BPF_ACT, frames.pack_nested(1, action))
 
 
 def add_filter_request(

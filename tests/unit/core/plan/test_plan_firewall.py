@@ -323,7 +323,7 @@ def test_firewall_has_no_unused_chains_or_sets_except_the_vip_sets():
         inner = {name for name, rules in chains(text).items() if " hook " not in rules}
         assert {*re.findall(r"(?:goto|jump) (\w+)", text)} == inner
         declared = {*re.findall(r"\t(?:set|map) (\w+) \{", text)}
-        assert {*re.findall(r"@(\w+)\s", text)} == declared - {"m_vips4", "m_vips6"}
+        assert {*re.findall(r"@(\w+)\s", re.sub(" # with .*", "", text))} == declared - {"m_vips4", "m_vips6"}
 
 
 def test_ipv4_and_ipv6_rules_match_except_for_loopback():

@@ -91,7 +91,7 @@ WRONG = [
         COPIED.format("FF11"),
     ),
     (["endpoint", "inspect"], "missing argument: ID|NAME", "meshctl endpoint inspect --help"),
-    (["attach"], "missing option: --netns or --pid or --host", "meshctl attach --help"),
+    (["attach"], "missing option: --netns or --pid or --host or --tap", "meshctl attach --help"),
     (
         ["attach", "blue", "--netns", "x", "--pid", "1"],
         "--netns and --pid are mutually exclusive",
@@ -119,7 +119,7 @@ WRONG = [
     ),
     (["attach", "--pid", "0"], "--pid: 0 is not in the range x>=1", "meshctl attach --help"),
     (["detach"], "missing argument: NETWORK", "meshctl detach --help"),
-    (["detach", "blue"], "missing option: --netns or --pid or --endpoint or --host", "meshctl detach --help"),
+    (["detach", "blue"], "missing option: --netns or --pid or --endpoint or --host or --tap", "meshctl detach --help"),
     (["run"], "missing command", "meshctl run NETWORK [OPTIONS] COMMAND..."),
     (["run", "blue", "--name", "web"], "missing command", "meshctl run NETWORK [OPTIONS] COMMAND..."),
     (["run", "blue", "--"], "missing command", "meshctl run NETWORK [OPTIONS] COMMAND..."),
