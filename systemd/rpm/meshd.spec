@@ -63,7 +63,9 @@ fi
 %files
 %dir /etc/needrestart
 %dir /etc/needrestart/conf.d
-%config(noreplace) /etc/needrestart/conf.d/meshd.conf
+# needrestart's file, and libvirt's folder of hooks. Its parents are left to libvirt, because rpm refuses a
+# second owner that gives them other modes.
+%config(noreplace) /etc/*/*/*
 /usr/bin/meshctl
 /usr/sbin/meshd
 /usr/lib/meshd

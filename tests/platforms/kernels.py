@@ -55,13 +55,19 @@ def fetch_kernel(metapackage: str, architecture: str, boot_modules: Sequence[str
     call(tools / "depmod", "--basedir", layer / "usr", version)
     call("chmod", "-R", "a+rX", layer)
 
-    # The initramfs loads these in the order of their names, which is the order of their dependencies.
-    (folder / "boot-modules").mkdir()
-    where = ("--dirname", layer / "usr", "--set-version", version)
-    steps = call(tools / "modprobe", *where, "--show-depends", "--all", *boot_modules).splitlines()
+    copy_modules(folder, boot_modules, folder / "boot-modules")
+    shutil.rmtree(apt)
+    shutil.rmtree(unpacked)
+
+
+def copy_modules(kernel: Path, modules: Sequence[str], folder: Path) -> None:
+    """Copy modules and their dependencies into a new folder. Load them in the order of their new names."""
+    folder.mkdir()
+    usr = kernel / "layer/usr"
+    (version,) = (usr / "lib/modules").iterdir()
+    where = ("--dirname", usr, "--set-version", version.name)
+    steps = call(usr / "sbin/modprobe", *where, "--show-depends", "--all", *modules).splitlines()
     files = dict.fromkeys(Path(step.split()[1]) for step in steps if step.startswith("insmod "))
     for number, file in enumerate(files):
         code = lzma.decompress(file.read_bytes()) if file.suffix == ".xz" else file.read_bytes()
-        (folder / "boot-modules" / f"{number:02}.ko").write_bytes(code)
-    shutil.rmtree(apt)
-    shutil.rmtree(unpacked)
+        (folder / f"{number:02}.ko").write_bytes(code)

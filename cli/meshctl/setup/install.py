@@ -45,6 +45,7 @@ UNIT_SCRIPTS = ("dns-redirect", "docker-down", "hand-over", "sockets", "start-wa
 # The units run copies outside the virtual environment, because they need these scripts even if it is broken
 # or pip has replaced it with another version.
 SCRIPT_DIRECTORY = f"{LIBRARY}/meshd"
+LIBVIRT_HOOK = "libvirt-hook"
 PLACES = {
     # The scripts come first, so that an interrupted installation leaves no unit without its script.
     **{script: f"{SCRIPT_DIRECTORY}/{script}" for script in UNIT_SCRIPTS},
@@ -56,6 +57,7 @@ PLACES = {
     "meshd.NetworkManager.conf": "etc/NetworkManager/conf.d/meshd.conf",
     # The packages own meshd.conf in this directory.
     "meshd.needrestart.conf": "etc/needrestart/conf.d/meshd-local.conf",
+    LIBVIRT_HOOK: "etc/libvirt/hooks/qemu.d/meshd-local",  # likewise, the packages own the name meshd
     "meshd.sysusers.conf": f"{LIBRARY}/sysusers.d/meshd.conf",
     "meshd.tmpfiles.conf": f"{LIBRARY}/tmpfiles.d/meshd.conf",  # noqa: S108 (not a temporary file)
     "meshd.modules.conf": f"{LIBRARY}/modules-load.d/meshd.conf",
@@ -167,7 +169,7 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
                 lambda line: line[1] + _quote_for_unit(scripts / line[2]),
                 shipped_file(name).read_text(),
             )
-            new |= files.replace_atomically(path, text.encode(), 0o644)
+            new |= files.replace_atomically(path, text.encode(), 0o755 if name == LIBVIRT_HOOK else 0o644)
             written.append(path)
         path = root / DOCKER_WANTS
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)

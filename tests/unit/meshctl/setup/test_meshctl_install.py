@@ -73,7 +73,7 @@ def test_install_writes_the_repositorys_texts_for_this_installations_programs_an
         text = install.shipped_file(name).read_text()
         installed = root / place
         assert installed.read_text() == text.replace("/opt/meshd/bin/", f"{SCRIPTS}/")
-        assert installed.stat().st_mode & 0o777 == 0o644
+        assert installed.stat().st_mode & 0o777 == (0o755 if name == install.LIBVIRT_HOOK else 0o644)
     unit = (root / PLACES["meshd.service"]).read_text()
     assert f"\nExecStart={SCRIPTS}/meshd --config" in unit
     assert "/opt/meshd" not in unit

@@ -105,7 +105,7 @@ def test_install_has_the_system_read_what_it_wrote_and_passes_on_warnings(meshct
     programs.answers[load] = (0, "NetworkManager was not reloaded\n", "")
     done = meshctl("install")
     assert (done.exit_code, done.stderr) == (0, "warning: NetworkManager was not reloaded\n")
-    assert done.stdout.startswith("wrote 35 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
+    assert done.stdout.startswith("wrote 36 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
     assert programs.called == [CHECK_NFT, *APPLIED, "systemctl daemon-reload", load]
 
 
@@ -125,6 +125,7 @@ def test_each_text_is_where_its_reader_looks(meshctl, within):
         "/usr/local/lib/systemd/network/00-meshd.link",
         "/etc/NetworkManager/conf.d/meshd.conf",
         "/etc/needrestart/conf.d/meshd-local.conf",
+        "/etc/libvirt/hooks/qemu.d/meshd-local",
         "/usr/local/lib/sysusers.d/meshd.conf",
         "/usr/local/lib/tmpfiles.d/meshd.conf",
         "/usr/local/lib/modules-load.d/meshd.conf",
@@ -135,7 +136,8 @@ def test_each_text_is_where_its_reader_looks(meshctl, within):
     modes = within(
         lambda: {(path.stat().st_mode & 0o777, path.parent.stat().st_mode & 0o777) for path in paths}
     )
-    assert modes == {(0o644, 0o755)}
+    assert modes == {(0o644, 0o755), (0o755, 0o755)}
+    assert within(lambda: os.access("/etc/libvirt/hooks/qemu.d/meshd-local", os.X_OK))
 
 
 def test_install_does_without_systemd_and_without_a_setting_that_the_kernel_refuses(
@@ -215,7 +217,7 @@ def test_install_refuses_an_interpreter_that_the_unit_cannot_run(
 
 def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, programs, tmp_path):
     done = meshctl("uninstall")
-    assert done.stdout == "removed 35 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
+    assert done.stdout == "removed 36 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
     assert done.stderr == (
         "warning: 1 endpoint(s) on this host stay connected for now, but meshd no longer repairs their networking\n"
     )
@@ -259,7 +261,7 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         "/usr/sbin/userdel meshd": (6, "", ""),
     }
     done = meshctl("uninstall", "--purge")
-    assert (done.exit_code, done.stdout) == (0, "removed 37 files; nothing is left\n")
+    assert (done.exit_code, done.stdout) == (0, "removed 38 files; nothing is left\n")
     assert done.stderr.splitlines() == [
         "warning: this disconnects 1 endpoint(s) on this host; they cannot be listed because meshd is not reachable",
         "warning: br0 stays",
