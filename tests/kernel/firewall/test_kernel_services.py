@@ -22,6 +22,7 @@ from meshd.core.plan.objects import KernelObjects, Link
 from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.plan.view import View
+from meshd.core.state.attachments import AttachmentIndex
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.pathcheck import direct_path_limit
 from meshd.features.hosts.pathlimits import PathMtuEnforcer
@@ -296,6 +297,7 @@ def test_senders_adapt_to_a_narrow_path_that_drops_fragments(lab):
         host.call(write_tunnel_mtus, host.kernel, own, {other: NARROW})
         host.call(host.kernel.second_pass, {NET}, ())
         records = {"endpoints": lab.endpoints, "networks": {NET: lab.network}, "hosts": {me: FACTS[me]}}
+        records["attachments"] = AttachmentIndex()
         settings = SimpleNamespace(vxlan=SimpleNamespace(port=4789))
         limits = PathMtuEnforcer(SimpleNamespace(me=me, settings=settings, **records), host.served)
         limits.replace({(peer, NET): limit})

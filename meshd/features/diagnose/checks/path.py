@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from meshd import shell
 from meshd.features.diagnose.checks import causes
-from meshd.features.diagnose.checks.checks import TRACE_AGAIN, check_legs, remote_trace_advice
+from meshd.features.diagnose.checks.checks import TRACE_AGAIN, check_legs, guest_advice, remote_trace_advice
 from meshd.features.diagnose.checks.container_checks import (
     check_application_responds,
     check_interface,
@@ -276,9 +276,10 @@ def _unknown_cause_fault(path: PathEvidence, symptom: Fault, findings: Sequence[
         detail += f"; suspected: {', '.join(suspects)}"
     if ruled_out:
         detail += f"; ruled out: {', '.join(ruled_out)}"
-    return replace(
-        symptom, detail=detail, host=last_seen.host, remedy=last_seen.remedy or _next_step_advice(path)
-    )
+    remedy = last_seen.remedy or _next_step_advice(path)
+    if path.target.is_guest:
+        remedy = f"{guest_advice(path.target)}; {remedy}"
+    return replace(symptom, detail=detail, host=last_seen.host, remedy=remedy)
 
 
 def _next_step_advice(path: PathEvidence) -> str:
