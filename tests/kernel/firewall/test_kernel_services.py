@@ -305,10 +305,15 @@ def test_senders_adapt_to_a_narrow_path_that_drops_fragments(lab):
         host.call(write_limits, host.kernel, limits.routes())
         daemons.append((host, limits, lab.stack.enter_context(closing(host.call(nflog.PacketLog, 4789)))))
 
+    client = lab.stack.enter_context(ThreadPoolExecutor(1))
+
     def answered(way, size):
-        for host, limits, log in daemons:
-            host.call(limits.refuse, [each for each in nflog.parse(log.take()) if each.prefix])
-        return ask(*way, "udp", size=size, seconds=0.05)[0] == "web"
+        """Send the errors while the client waits, because it ignores those about a closed socket."""
+        answer = client.submit(ask, *way, "udp", size=size, seconds=0.05)
+        while not answer.done():
+            for host, limits, log in daemons:
+                host.call(limits.refuse, [each for each in nflog.parse(log.take()) if each.prefix])
+        return answer.result()[0] == "web"
 
     drops = (f"meta length > {NARROW}", "ip frag-off & 0x3fff != 0")
     rules = "; ".join(f"iifname {{ p1, p2 }} oifname {{ p1, p2 }} {each} drop" for each in drops)
