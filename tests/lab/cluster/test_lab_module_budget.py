@@ -32,5 +32,5 @@ def test_an_idle_daemon_stays_within_its_budget_of_modules(lab2, attach, new_net
     others = Counter(name.partition(".")[0] for name in loaded if not name.startswith("meshd."))
     assert "meshd.daemon" in loaded
     assert not loaded & NEVER_LOADED
-    assert [own[package] for package in UNUSED_FEATURES] == [1, 1]
+    assert [own[package] for package in UNUSED_FEATURES] == [1] * len(UNUSED_FEATURES)
     assert others.total() <= OTHER_MODULES_MAX, f"an idle daemon loads more library modules: {others}"
