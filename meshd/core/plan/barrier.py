@@ -124,41 +124,42 @@ _LEAF_MACS = 16
 _JUMP_MAX = 254
 
 
-def _bpf_instruction(code: int, operand: int = 0, true: int = 0, false: int = 0) -> bytes:
+def bpf_instruction(code: int, operand: int = 0, true: int = 0, false: int = 0) -> bytes:
+    """Pack an instruction. A comparison skips ``true`` or ``false`` instructions, by its result."""
     return INSTRUCTION.pack(code, true, false, operand)
 
 
-PASS = _bpf_instruction(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
-DROP = _bpf_instruction(_RETURN, 2)  # TC_ACT_SHOT
+PASS = bpf_instruction(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
+DROP = bpf_instruction(_RETURN, 2)  # TC_ACT_SHOT
 
 
 def mark_match_program(value: int, mask: int) -> bytes:
     """Build the program of a filter whose actions run only if the packet's masked mark equals ``value``."""
     test = (
-        _bpf_instruction(_LOAD32, _MARK)
-        + _bpf_instruction(_AND, mask)
-        + _bpf_instruction(_IF_EQUAL, value, 0, 1)
+        bpf_instruction(_LOAD32, _MARK)
+        + bpf_instruction(_AND, mask)
+        + bpf_instruction(_IF_EQUAL, value, 0, 1)
     )
-    return test + _bpf_instruction(_RETURN, 0xFFFFFFFF) + _bpf_instruction(_RETURN, 0)  # a match, or none
+    return test + bpf_instruction(_RETURN, 0xFFFFFFFF) + bpf_instruction(_RETURN, 0)  # a match, or none
 
 
 def _pass_if_marked(bit: int) -> list[bytes]:
-    return [_bpf_instruction(_LOAD32, _MARK), _bpf_instruction(_IF_BITS, bit, 0, 1), PASS]
+    return [bpf_instruction(_LOAD32, _MARK), bpf_instruction(_IF_BITS, bit, 0, 1), PASS]
 
 
 # ARP and neighbour discovery are always allowed, and the bridge's own answers bypass nftables. A load beyond
 # the end of a frame would accept it, hence the test of the length.
 _ONLY_DISCOVERY = [
-    _bpf_instruction(_LOAD16, _ETHERTYPE),
-    _bpf_instruction(_IF_EQUAL, _ARP, 9, 0),
-    _bpf_instruction(_IF_EQUAL, _IPV6, 0, 7),
-    _bpf_instruction(_LOAD_LENGTH),
-    _bpf_instruction(_IF_GREATER, _ICMPV6_TYPE, 0, 5),
-    _bpf_instruction(_LOAD8, _NEXT_HEADER),
-    _bpf_instruction(_IF_EQUAL, _ICMPV6, 0, 3),
-    _bpf_instruction(_LOAD8, _ICMPV6_TYPE),
-    _bpf_instruction(_IF_EQUAL, _SOLICITATION, 2, 0),
-    _bpf_instruction(_IF_EQUAL, _ADVERTISEMENT, 1, 0),
+    bpf_instruction(_LOAD16, _ETHERTYPE),
+    bpf_instruction(_IF_EQUAL, _ARP, 9, 0),
+    bpf_instruction(_IF_EQUAL, _IPV6, 0, 7),
+    bpf_instruction(_LOAD_LENGTH),
+    bpf_instruction(_IF_GREATER, _ICMPV6_TYPE, 0, 5),
+    bpf_instruction(_LOAD8, _NEXT_HEADER),
+    bpf_instruction(_IF_EQUAL, _ICMPV6, 0, 3),
+    bpf_instruction(_LOAD8, _ICMPV6_TYPE),
+    bpf_instruction(_IF_EQUAL, _SOLICITATION, 2, 0),
+    bpf_instruction(_IF_EQUAL, _ADVERTISEMENT, 1, 0),
     DROP,
     PASS,
 ]
@@ -173,9 +174,9 @@ def _mac_halves(mac: bytes) -> tuple[int, int]:
 def _source_mac_program(mac: bytes) -> bytes:
     low, high = _mac_halves(mac)
     return b"".join([
-        _bpf_instruction(_LOAD32, _SOURCE + 2), _bpf_instruction(_IF_EQUAL, low, 0, 4),
-        _bpf_instruction(_LOAD16, _SOURCE), _bpf_instruction(_IF_EQUAL, high, 0, 2),
-        _bpf_instruction(_LOAD32, _DESTINATION), _bpf_instruction(_IF_EQUAL, _BRIDGE_GROUP, 0, 1),
+        bpf_instruction(_LOAD32, _SOURCE + 2), bpf_instruction(_IF_EQUAL, low, 0, 4),
+        bpf_instruction(_LOAD16, _SOURCE), bpf_instruction(_IF_EQUAL, high, 0, 2),
+        bpf_instruction(_LOAD32, _DESTINATION), bpf_instruction(_IF_EQUAL, _BRIDGE_GROUP, 0, 1),
         DROP, PASS,
     ])  # fmt: skip
 
@@ -193,9 +194,9 @@ def drop_senders_program(macs: Iterable[bytes], bit: int) -> bytes:
     for low, high in sorted(map(_mac_halves, macs)):
         highs.setdefault(low, []).append(high)
     load = [
-        _bpf_instruction(_LOAD16, _SOURCE),
-        _bpf_instruction(_TO_X),
-        _bpf_instruction(_LOAD32, _SOURCE + 2),
+        bpf_instruction(_LOAD16, _SOURCE),
+        bpf_instruction(_TO_X),
+        bpf_instruction(_LOAD32, _SOURCE + 2),
     ]
     return b"".join(
         _pass_if_marked(bit) + load + _mac_search_instructions([*highs.items()], 0) + _ONLY_DISCOVERY
@@ -213,21 +214,21 @@ def _mac_search_instructions(macs: Sequence[tuple[int, list[int]]], after: int) 
         upper = _mac_search_instructions(macs[half:], after)
         lower = _mac_search_instructions(macs[:half], after + len(upper))
         return [
-            _bpf_instruction(_IF_GREATER, macs[half - 1][0], 0, 1),
-            _bpf_instruction(_SKIP, len(lower)),
+            bpf_instruction(_IF_GREATER, macs[half - 1][0], 0, 1),
+            bpf_instruction(_SKIP, len(lower)),
             *lower,
             *upper,
         ]
     code = [
         PASS,
-        _bpf_instruction(_SKIP, after),
+        bpf_instruction(_SKIP, after),
     ]  # built from the end, so that the distances to these two are known
     for low, highs in macs:
         rest = len(code)
         if len(highs) > _JUMP_MAX:  # too many MACs end alike to tell them apart, so all of that kind match
-            code.insert(0, _bpf_instruction(_IF_EQUAL, low, rest - 1, 0))
+            code.insert(0, bpf_instruction(_IF_EQUAL, low, rest - 1, 0))
             continue
         for position, high in enumerate(highs):
-            code.insert(0, _bpf_instruction(_IF_EQUAL, high, len(code) - 1, 0 if position else len(code) - 2))
-        code[:0] = [_bpf_instruction(_IF_EQUAL, low, 0, len(code) - rest + 1), _bpf_instruction(_LOAD_X)]
+            code.insert(0, bpf_instruction(_IF_EQUAL, high, len(code) - 1, 0 if position else len(code) - 2))
+        code[:0] = [bpf_instruction(_IF_EQUAL, low, 0, len(code) - rest + 1), bpf_instruction(_LOAD_X)]
     return code

@@ -49,9 +49,8 @@ async def _attach(
     in_kernel_thread = cluster.reconciler.in_kernel_thread
     tap = await in_kernel_thread(cluster.kernel.taps.find, body.tap)
     async with ctx.keeper.tap_lock(tap.ifindex):
-        await ctx.migrations.cancel(
-            tap.ifindex
-        )  # or another guest on this tap might take the awaited one over
+        # Otherwise another guest on this tap could take over the endpoint that the tap was waiting for.
+        await ctx.migrations.cancel(tap.ifindex)
         await ctx.keeper.sync()  # a guest that has just restarted may still have its last tap's endpoint
         attached = ctx.keeper.attached_at(tap.ifindex)
         if attached is None:

@@ -6,7 +6,7 @@ which a flush does not affect. A load beyond the end of a frame ends the program
 
 from collections.abc import Iterator, Sequence
 
-from meshd.core.plan.barrier import INSTRUCTION
+from meshd.core.plan.barrier import bpf_instruction
 from meshd.core.plan.firewall_elements import LINK_LOCAL, link_local_from_mac
 
 Field = tuple[int, bytes]
@@ -48,30 +48,26 @@ def own_frames_program(mac: bytes, ips: Sequence[bytes], *, forwards: bool) -> b
         code += _require([_IPV6, (_NEXT_HEADER, bytes([header, 255]))], _DESTINATION, [])
     if not forwards:
         code += _require([_IPV4], _IPV4_SOURCE, ipv4) + require_ipv6([_IPV6], _IPV6_SOURCE)
-    return b"".join([*code, _instruction(_RETURN, 0xFFFF_FFFF)])
+    return b"".join([*code, bpf_instruction(_RETURN, 0xFFFF_FFFF)])
 
 
 def _require(condition: Sequence[Field], offset: int, prefixes: Sequence[bytes]) -> list[bytes]:
     """Return code that refuses a frame that meets ``condition``, unless it has a prefix at ``offset``."""
-    code = [_instruction(_RETURN, 0)]  # built from the end, so that the distance to it is known
+    code = [bpf_instruction(_RETURN, 0)]  # built from the end, so that the distance to it is known
     for prefix in prefixes:
-        code[:0] = _if_all([(offset, prefix)], _instruction(_SKIP, len(code)))
-    return [*_if_all(condition, _instruction(_SKIP, 1)), _instruction(_SKIP, len(code)), *code]
+        code[:0] = _if_all([(offset, prefix)], bpf_instruction(_SKIP, len(code)))
+    return [*_if_all(condition, bpf_instruction(_SKIP, 1)), bpf_instruction(_SKIP, len(code)), *code]
 
 
 def _if_all(fields: Sequence[Field], instruction: bytes) -> list[bytes]:
     """Return code that runs ``instruction`` if the frame has all ``fields``, and otherwise skips it."""
     code = [instruction]
     for offset, word in reversed([word for field in fields for word in _words(*field)]):
-        compare = _instruction(_IF_EQUAL, int.from_bytes(word, "big"), skipped_if_false=len(code))
-        code[:0] = [_instruction(_LOAD[len(word)], offset), compare]
+        compare = bpf_instruction(_IF_EQUAL, int.from_bytes(word, "big"), false=len(code))
+        code[:0] = [bpf_instruction(_LOAD[len(word)], offset), compare]
     return code
 
 
 def _words(offset: int, value: bytes) -> Iterator[Field]:
     for start in range(0, len(value), 4):
         yield offset + start, value[start : start + 4]
-
-
-def _instruction(code: int, operand: int, skipped_if_false: int = 0) -> bytes:
-    return INSTRUCTION.pack(code, 0, skipped_if_false, operand)
