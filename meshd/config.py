@@ -172,6 +172,7 @@ class WireguardSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)] = WIREGUARD_PORT
     relay: bool = True
+    direct: bool = True
 
 
 class DockerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -204,6 +204,8 @@ async def _serve(
                 await undo()
             await cluster.reconciler.clean_up_after_leave()
         else:
+            for stop in cluster.hooks.on_stop:
+                await stop()
             await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()
 

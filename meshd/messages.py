@@ -9,8 +9,8 @@ from typing import Annotated, get_args
 
 import msgspec
 
-from meshd.config import HOLD_IDS_MAX
-from meshd.model import U32, U64, Id16, Item, MemberFacts, Short, Version
+from meshd.config import HOLD_IDS_MAX, MTU_MIN_V4
+from meshd.model import U32, U64, Id16, Item, MemberFacts, Port, Short, Version
 
 DIGEST_BYTES = 16
 BUCKET_HASH_BYTES = 8
@@ -275,7 +275,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=18):
 class MtuProbe(msgspec.Struct, frozen=True, array_like=True, tag=19):
     """Tests the path MTU. Sent alone in a datagram with fragmentation forbidden, and answered by MtuAck.
 
-    ``padding`` fills the datagram to the size under test. Only this message may exceed DATAGRAM_MAX_BYTES.
+    ``padding`` fills the datagram to the size under test. Only probes may exceed DATAGRAM_MAX_BYTES.
     """
 
     nonce: U64
@@ -330,11 +330,40 @@ class Response(msgspec.Struct, frozen=True, array_like=True, tag=31):
     distances: Annotated[tuple[tuple[Id16, U32], ...], msgspec.Meta(max_length=DISTANCES_MAX)] = ()
 
 
+OutsideEndpoint = tuple[Annotated[bytes, msgspec.Meta(min_length=4, max_length=4)], Port]
+"""The packed IPv4 address and the port that NAT gives a host's WireGuard packets."""
+
+
+class DirectOffer(msgspec.Struct, frozen=True, array_like=True, tag=32):
+    """Proposes or accepts an attempt to open a direct path. It travels through the relay (node/punch.py).
+
+    ``mtu`` and ``fragments`` describe the sender's own line, as measured on its path to the relay.
+    """
+
+    sender: OutsideEndpoint
+    receiver: OutsideEndpoint
+    mtu: Annotated[int, msgspec.Meta(ge=MTU_MIN_V4, le=65535)]
+    fragments: bool
+
+
+class DirectProbe(msgspec.Struct, frozen=True, array_like=True, tag=33):
+    """Tests a direct path between hosts behind NAT. It is sent alone, and may be padded like an MtuProbe."""
+
+    nonce: U64
+    padding: Annotated[bytes, msgspec.Meta(max_length=65535)] = b""
+
+
+class DirectAck(msgspec.Struct, frozen=True, array_like=True, tag=34):
+    """Answers a DirectProbe, at the address from which that came."""
+
+    nonce: U64
+
+
 Message = (
     Ping | Ack | PingReq | Nack | IndirectAck | Suspect | Restarting | News | Announce | Buckets | Stamps
     | Want | BlockAsk | BlockAnswer | SyncOpen | StreamPing | StreamPong | Done | MtuProbe | MtuAck
     | SubnetAsk | Hold | Held | RowsAsk | RowsTold | Query | Reply | PathAsk | PathAnswer
-    | Challenge | Response
+    | Challenge | Response | DirectOffer | DirectProbe | DirectAck
 )  # fmt: skip
 
 MESSAGE_TYPES: tuple[type[Message], ...] = get_args(Message)

@@ -228,6 +228,7 @@ def _create_io_drivers(
         key=hostkeys.public_key(who.key),
         signer=Signer(who.key).public,
         no_relay=not settings.wireguard.relay,
+        no_direct=not settings.wireguard.direct,
     )
     now = trio.current_time()
     trust = TrustCredentials(

@@ -58,6 +58,7 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     no_relay: bool = False  # the operator does not let the host relay
     # The hosts that this host uses or tries as relays (node/relaychoice.py).
     relays: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=RELAYS_MAX)] = ()
+    no_direct: bool = False  # the operator does not let the host try direct paths through NAT
 
 
 class HostFacts(Extensible, frozen=True, array_like=True, gc=False):

@@ -86,6 +86,25 @@ def pppoe(site, host):
     wires.nft(site.lab.lan, f"table bridge pppoe{host.number} {{ {chain} }}")
 
 
+def add_outer_router(site, host):
+    """Put a second NAT router, without a firewall of its own, between a home's router and the internet."""
+    inner, outer = site.switch(host), site.lab.container(f"outer{host.home.number}")
+    wires.set_sysctls(outer, {"ipv4/ip_forward": "1"})
+    wires.batch(inner, [
+        f"link set {homes.WAN} netns {outer}",
+        f"link add {homes.WAN} up type veth peer name lan netns {outer}",
+        f"addr add 100.64.0.2/24 dev {homes.WAN}",
+        "route add default via 100.64.0.1",
+    ])  # fmt: skip
+    wires.batch(outer, [
+        "link set lan up",
+        "addr add 100.64.0.1/24 dev lan",
+        f"link set {homes.WAN} up",
+        f"addr add {site.public(host)}/24 dev {homes.WAN}",
+    ])  # fmt: skip
+    wires.nft(outer, homes.RULES.format(wan=homes.WAN, ports="") + "flush chain ip home input")
+
+
 def forward_ports(site, host):
     """Make a home's router forward the ports of gossip and WireGuard to a host."""
     wires.nft(site.switch(host), f"""
@@ -107,7 +126,16 @@ def named_token(host):
     return host.json("token", "--address", NAME)["token"]
 
 
+def received_bytes(host):
+    """Return the bytes that a host has received, with Ethernet headers and ARP."""
+    return _counters(host)["rx"]["bytes"]
+
+
 def sent_bytes(host):
     """Return the bytes that a host has sent, with Ethernet headers and ARP."""
+    return _counters(host)["tx"]["bytes"]
+
+
+def _counters(host):
     (link,) = json.loads(wires.ip("-n", host.ns, "-s", "-j", "link", "show", "eth0"))
-    return link["stats64"]["tx"]["bytes"]
+    return link["stats64"]

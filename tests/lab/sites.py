@@ -8,7 +8,7 @@ with sites(tmp_path) as site:  # host1 is a server, host2 and host3 share a home
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,9 @@ RESUMES_S = 90  # three times the target, for a busy machine
 
 TWO_SERVERS = (Home(1, (3,)), Home(2, (4,), random_ports=True))
 """host1 and host2 are servers. host3 and host4 are in different homes, and have the same private address."""
+
+ORDINARY_HOMES = (Home(1, (2, 3)), Home(2, (4,)))
+"""host1 is a server. The routers of both homes allow direct paths."""
 
 
 class Sites:
@@ -120,6 +123,18 @@ class Sites:
             yield
         finally:
             wires.nft(switch, f"delete table {table}")
+
+    def set_hops(self, count: int = 5) -> None:
+        """Make packets between the sites expire as if they crossed ``count`` routers."""
+        chain = f"chain hops {{ type filter hook forward priority 0; ip ttl <= {count} drop; }};"
+        wires.nft(self.lab.lan, f"table bridge far {{ {chain} }}")
+
+    def dropping(self, match: str) -> AbstractContextManager[None]:
+        """Drop the packets between two homes that an nft expression matches."""
+        rule = f'iifname "r*" oifname "r*" {match} drop'
+        return self._filtered(
+            self.lab.lan, f"chain lossy {{ type filter hook forward priority 0; {rule}; }};"
+        )
 
     def all_alive(self) -> None:
         """Wait until every running host sees every other one alive."""

@@ -184,9 +184,9 @@ class Internet(World):
         return True  # ``_called`` has decided that
 
 
-def build(seed, servers=1, homes=(2, 1), **faults):
+def build(seed, servers=1, homes=(2, 1), kind=Internet, **faults):
     """Return the world, the servers and the hosts of each home. They join one after the other."""
-    world = Internet(seed, latency_s=0.02, **faults)
+    world = kind(seed, latency_s=0.02, **faults)
     found = [[world.add() for _ in range(servers)]]
     for count in homes:
         router = world.home()

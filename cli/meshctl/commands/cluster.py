@@ -25,10 +25,13 @@ def _format_member_address(member: Record) -> str | None:
 
 
 def _nat_and_relay_notes(member: Record) -> list[str]:
-    """Describe NAT and relays. A host that is reached directly gets no note."""
+    """Describe NAT and relays. A host that is reached at its own address gets no note."""
     public = f" at {member['public_address']}" if member.get("public_address") else ""
     notes = [f"behind-nat{public}"] if member.get("behind_nat") else []
-    by_path = {"lan": "same-lan", "none": "no-path", "relay": f"via {member.get('via')}"}
+    why = f" because {member['path_reason']}" if member.get("path_reason") else ""
+    by_path = {"lan": "same-lan", "none": "no-path", "relay": f"relayed via {member.get('via')}{why}"}
+    if why:
+        by_path["nat"] = f"direct{why}"
     notes += [by_path[member["path"]]] if member.get("path") in by_path else []
     if users := member.get("relays_for"):
         notes.append(
@@ -66,8 +69,8 @@ MEMBERS = ListTable(
 def members(invocation: Invocation, all_: bool) -> list[Record]:
     """List the cluster's hosts and their state, as seen from this host.
 
-    A host that has left stays in the list for one minute. NOTES says which hosts are behind NAT, and which
-    relay this host reaches them through.
+    A host that has left stays in the list for one minute. NOTES says which hosts are behind NAT, whether this
+    host reaches them directly or through a relay, and why.
     """
     return [each for each in invocation.client.get("members") if all_ or not each.get("gone")]
 

@@ -28,6 +28,7 @@ from meshd.config import MTU_MIN_V4, MTU_MIN_V6
 from meshd.core.node.anti_entropy import AntiEntropy
 from meshd.core.node.authority import MembershipAuthority, TrustCredentials
 from meshd.core.node.broadcast import Broadcaster
+from meshd.core.node.direct import DirectPaths
 from meshd.core.node.dismissal import RemovalConfirmation
 from meshd.core.node.dispatch import MessageDispatcher
 from meshd.core.node.events import JoinRequested, NodeEvent, RingKeyRefused, SessionRenewed
@@ -118,6 +119,7 @@ class Node:
         self.routes = PeerPathSelector(
             self.swim, store, names.cluster_alias_mark(trust.cluster), rng, self._save_route, now
         )
+        self.direct = DirectPaths(self.swim, self.routes, self._path_mtu, rng)
         self.hello_schedule = HelloSchedule(
             own=Address.unpack(facts.address, facts.port),
             seeds=seeds,
@@ -216,6 +218,7 @@ class Node:
         self._swim_output = SwimOutputHandler(
             swim=self.swim,
             routes=self.routes,
+            direct=self.direct,
             peers=self.peers,
             pending=self._pending,
             sender=self._sender,
@@ -228,6 +231,7 @@ class Node:
         dispatcher = MessageDispatcher(
             swim=self.swim,
             routes=self.routes,
+            direct=self.direct,
             path_mtu=self._path_mtu,
             peers=self.peers,
             pending=self._pending,
@@ -260,6 +264,7 @@ class Node:
         self._scheduler = Scheduler(
             swim=self.swim,
             routes=self.routes,
+            direct=self.direct,
             sealer=self.sealer,
             ring=self.ring,
             path_mtu=self._path_mtu,
@@ -377,6 +382,24 @@ class Node:
         self.routes.own_record_changed()
         self._scheduler.flush(now)
 
+    def allow_direct_paths(self, allowed: bool, now: float) -> None:
+        """Announce whether this host tries direct paths to hosts behind other NAT routers."""
+        facts = self.swim.members[self.me].facts
+        self.swim.describe(msgspec.structs.replace(facts, no_direct=not allowed), now)
+        self._scheduler.flush(now)
+
+    def begin_direct_attempt(
+        self, peer: HostId, own: msg.OutsideEndpoint | None, other: msg.OutsideEndpoint | None, now: float
+    ) -> None:
+        """Try a direct path to one of ``direct.due_peers``, with the endpoints that its relay reports."""
+        self.direct.begin(peer, own, other, now)
+        self._scheduler.flush(now)
+
+    def return_to_relays(self, now: float) -> None:
+        """Give up the direct paths between NAT routers, because the daemon is about to stop."""
+        self.direct.return_to_relays()
+        self._scheduler.flush(now)
+
     def renew(self, why: str, now: float) -> None:
         """Switch to a new session, as after a restart, and drop unsent datagrams.
 
@@ -385,6 +408,7 @@ class Node:
         """
         self._sender.drop_datagrams()
         self.anti_entropy.restart()
+        self.direct.return_to_relays()  # as the peers do when they see the new session
         self.sealer.renew(self._entropy(ID_BYTES))
         self._pending.events.append(SessionRenewed(why))
         self.freshness.require_comparison(now)
@@ -453,6 +477,10 @@ class Node:
         ``set_underlay_mtu`` has been called.
         """
         return drain(self._sender.mtu_probes)
+
+    def take_punches(self) -> list[tuple[bytes, Address, int]]:
+        """Drain the datagrams that must leave from WireGuard's port unfragmented, each with its TTL."""
+        return drain(self._sender.punches)
 
     @property
     def paths(self) -> Mapping[HostId, MeasuredPath]:

@@ -1,10 +1,11 @@
 """Passes each message of a decrypted datagram to the part of the Node that handles it."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from meshd import messages as msg
 from meshd.core.node.anti_entropy import AntiEntropy
+from meshd.core.node.direct import DirectPaths
 from meshd.core.node.events import FeatureMessageReceived, FetchWanted
 from meshd.core.node.fetches import LargeRecordFetches
 from meshd.core.node.pathmtu import PathMtuDiscovery
@@ -19,6 +20,7 @@ from meshd.model import Address, HostId
 
 _SWIM_MESSAGES = (msg.Ping, msg.Ack, msg.PingReq, msg.Nack, msg.IndirectAck, msg.Suspect, msg.Restarting)
 _ROUTE_MESSAGES = (msg.Challenge, msg.Response)
+_DIRECT_PATH_MESSAGES = (msg.DirectOffer, msg.DirectProbe, msg.DirectAck)
 _PROBES = (msg.Ping, msg.Ack, msg.PathAsk, msg.PathAnswer)
 _ANSWERS = (msg.Ack, msg.Nack, msg.IndirectAck, msg.MtuAck)
 
@@ -31,6 +33,7 @@ class MessageDispatcher:
         *,
         swim: Swim,
         routes: PeerPathSelector,
+        direct: DirectPaths,
         path_mtu: PathMtuDiscovery,
         peers: PeerTracker,
         pending: PendingWork,
@@ -43,6 +46,7 @@ class MessageDispatcher:
     ) -> None:
         self._swim = swim
         self._routes = routes
+        self._direct = direct
         self._path_mtu = path_mtu
         self._peers = peers
         self._pending = pending
@@ -53,10 +57,15 @@ class MessageDispatcher:
         self._records = records
         self._fetches = fetches
 
-    def dispatch(self, peer: HostId, messages: Iterable[msg.Message], source: Address, now: float) -> bool:
+    def dispatch(self, peer: HostId, messages: Sequence[msg.Message], source: Address, now: float) -> bool:
         """Process one datagram's messages. Return whether all are probes from the expected address."""
         self._swim.note_datagram(peer, now)
         self._peers.heard_at = now
+        # Such a datagram may have come through WireGuard's port, so its source is no address for gossip.
+        if messages and isinstance(first := messages[0], _DIRECT_PATH_MESSAGES):
+            self._counters[type(first).__name__] += 1
+            self._direct.receive(peer, first, source, now)
+            return False
         is_routine = self._routes.heard(peer, source, now)
         for message in messages:
             self._counters[type(message).__name__] += 1
@@ -77,6 +86,8 @@ class MessageDispatcher:
                 self._counters["refused wild claim"] += 1
             case _ if isinstance(message, _SWIM_MESSAGES):
                 self._swim.receive(sender, message, now)
+                if isinstance(message, msg.Restarting):
+                    self._direct.check(message.host, now)
             case msg.News():
                 for item in message.items:
                     self._records.accept(item, sender, now)

@@ -181,6 +181,10 @@ class PathMtuDiscovery:
             return found.carried
         return known.mtu if known is not None else 0
 
+    def upper_limit(self, peer: HostId) -> int:
+        """Return the smaller of this host's and a peer's underlay MTUs."""
+        return min(self._own_underlay_mtu, self._peer_underlay_mtu.get(peer) or self._own_underlay_mtu)
+
     def set_peer_underlay(self, host: HostId, mtu: int, now: float) -> None:
         """Set another host's underlay MTU. 0 means unknown."""
         if self._peer_underlay_mtu.get(host, 0) != mtu:
@@ -196,6 +200,13 @@ class PathMtuDiscovery:
             self._peers[peer] = address
             self._measure_peer_soon(peer, now + self._first_probe_delay())
 
+    def assume(self, path: MeasuredPath) -> None:
+        """Take the MTU of a path that another part has tested, and keeps testing."""
+        if self.paths.get(path.peer) != path:
+            self.remove(path.peer)
+            self.paths[path.peer] = path
+            self._changed.append(path.peer)
+
     def remove(self, peer: HostId) -> None:
         """Forget the path to a peer that is not alive any more."""
         if peer in self._peers:
@@ -205,8 +216,8 @@ class PathMtuDiscovery:
             self._rounds.pop(peer, None)
             self._recheck_at.pop(peer, None)
             self._end_spot_checks(peer)
-            if self.paths.pop(peer, None) is not None:
-                self._changed.append(peer)
+        if self.paths.pop(peer, None) is not None:
+            self._changed.append(peer)
 
     def answered(self, peer: HostId, nonce: int, now: float) -> None:
         """Process the answer to a probe, if it is still expected."""
@@ -283,7 +294,7 @@ class PathMtuDiscovery:
         self._next_at = now + max(MTU_PROBE_GAP_S, pause)
         self._recheck_at.pop(peer, None)
         if peer not in self._rounds:
-            target = min(self._own_underlay_mtu, self._peer_underlay_mtu.get(peer) or self._own_underlay_mtu)
+            target = self.upper_limit(peer)
             floor = self._floor(peer)
             if target >= floor:
                 hint = self.paths[peer].mtu if peer in self.paths else 0

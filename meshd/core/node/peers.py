@@ -2,7 +2,7 @@
 
 import math
 
-from meshd.core.node.pathmtu import PathMtuDiscovery
+from meshd.core.node.pathmtu import MeasuredPath, PathMtuDiscovery
 from meshd.core.node.ringkeys import RingKeys
 from meshd.core.node.routes import PeerPathSelector
 from meshd.core.spread.rings import GossipRings
@@ -97,7 +97,9 @@ class PeerTracker:
         if member is None or host == self._me or member.version.counter != Rank.ALIVE:
             return
         reach = self._routes.reach(host)
-        if reach.kind in ("relay", "none"):
+        if (direct := self._routes.punched.get(host)) is not None:
+            self._path_mtu.assume(MeasuredPath(host, direct.mtu, direct.mtu, direct.fragments))
+        elif reach.kind in ("relay", "none"):
             self._path_mtu.remove(host)
         else:
             self._path_mtu.add(host, reach.address, now)

@@ -9,7 +9,8 @@ Every path is just an address for gossip. A relayed peer's address is inside the
 * Silence alone changes nothing, because the peer's kernel forwards without its daemon.
 
 Paths are stored in host-local records, so they survive a restart. While all datagrams come from the addresses
-in their senders' records, nothing is sent. docs/internals/nat.md has the whole design.
+in their senders' records, nothing is sent. direct.py may let a relayed peer's traffic bypass the relay, whose
+path is still kept here. docs/internals/nat.md has the whole design.
 """
 
 import math
@@ -20,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from meshd.core.node import relaychoice
+from meshd.core.node.punch import DirectPath
 from meshd.core.plan import tunnel
 from meshd.core.plan.topology import NatTopology
 from meshd.core.state.internet import is_public
@@ -55,7 +57,7 @@ class PeerReachability(NamedTuple):
     """
 
     kind: Literal["direct", "lan", "nat", "relay", "none"]
-    address: Address  # where gossip is sent
+    address: Address  # where gossip is sent, or the tunnel that carries it on a path between two NAT routers
     relay: HostId = b""
     lost: bool = False  # the path has stopped answering
 
@@ -116,11 +118,20 @@ class PeerPathSelector:
         self._sends: list[tuple[HostId, Challenge | Response, Address]] = []
         self._changed: list[HostId] = []
         self.topology = NatTopology()
+        self.punched: dict[HostId, DirectPath] = {}  # the relayed peers whose traffic bypasses the relay
         self._elsewhere: set[Address] = set()  # the recorded addresses of the hidden hosts at other sites
 
     # --- queries --------------------------------------------------------------------------------------------
     def address_of(self, member: Member) -> Address:
         """Return the address to which a member's datagrams are sent."""
+        if member.id in self.punched:
+            return self._tunnel_address(member)
+        return self._route_address(member)
+
+    def _tunnel_address(self, member: Member) -> Address:
+        return Address.unpack(tunnel.address(self._mark, member.id), member.facts.port)
+
+    def _route_address(self, member: Member) -> Address:
         link = self._links.get(member.id)
         if link is None or link.route.kind not in _MOVED:
             return member.address
@@ -138,17 +149,20 @@ class PeerPathSelector:
         if member is None or not (self._route(peer).kind in _MOVED or member.facts.hidden):
             return usual
         reach = self.reach(peer)
-        if self._is_behind_nat(member) or (reach.kind == "none" and member.facts.hidden):
-            return Address.unpack(tunnel.address(self._mark, peer), member.facts.port)
+        is_unknown = reach.kind == "none" and member.facts.hidden
+        if self._is_behind_nat(member) or is_unknown or peer in self.punched:
+            return self._tunnel_address(member)
         return reach.address
 
     def reach(self, peer: HostId) -> PeerReachability:
         """Return how this host reaches a member."""
         member = self._members[peer]
         link = self._links.get(peer)
-        address = self.address_of(member)
+        address = self._route_address(member)
         if link is None:
             return PeerReachability("direct", address)
+        if peer in self.punched:
+            return PeerReachability("nat", self.punched[peer].address, lost=self.punched[peer].lost)
         route = link.route
         lost = link.lost_at is not None
         if route.kind == RELAYED:
@@ -159,6 +173,22 @@ class PeerPathSelector:
             return PeerReachability("none", address, lost=lost)
         on_lan = route.kind == RECORDED and (member.facts.hidden or self._own_member_facts.hidden)
         return PeerReachability("lan" if on_lan else "direct", address, lost=lost)
+
+    def relay_of(self, peer: HostId) -> HostId:
+        """Return the relay on a peer's route, also while a direct path bypasses it, or else b""."""
+        return self._route(peer).relay
+
+    def has_working_relay(self, peer: HostId, answered_at: float) -> bool:
+        """Return whether the path through a peer's relay probably works.
+
+        If the peer has fallen silent there after it last answered directly, its daemon may be down, and
+        the relay's own state decides.
+        """
+        relay = self._members.get(self.relay_of(peer))
+        if relay is None or relay.id not in self.topology.relays:
+            return False
+        lost_at = self._links[peer].lost_at
+        return lost_at is None or (lost_at > answered_at and self._could_relay(relay))
 
     def public_addresses(self) -> list[str]:
         """Return the addresses at which peers see this host, if NAT changes its address."""
@@ -184,7 +214,7 @@ class PeerPathSelector:
     def _route(self, peer: HostId) -> Route:
         return link.route if (link := self._links.get(peer)) is not None else _UNKNOWN
 
-    def _is_forgotten(self, peer: HostId) -> bool:
+    def is_forgotten(self, peer: HostId) -> bool:
         """Return whether a peer was forgotten. It may still be running, but no tunnel accepts it."""
         return self._store.body(Kind.FORGOTTEN, peer) is not None
 
@@ -200,8 +230,10 @@ class PeerPathSelector:
         """Note an authenticated datagram's source. Return whether it is the usual one, or challenge it."""
         if (member := self._members.get(peer)) is None:
             self._early[peer] = source
-        elif source == self.address_of(member):
+        elif source == self._route_address(member):
             self._heard[peer] = source
+            return True
+        elif peer in self.punched and source == self._tunnel_address(member):
             return True
         elif self.manages_path_to(member) and not _only_port_differs(source, member.address):
             link = self._links.setdefault(peer, _PeerPathState())
@@ -231,7 +263,7 @@ class PeerPathSelector:
         elif (link := self._links.get(peer)) is not None and message.nonce in link.challenges:
             asked = link.challenges[message.nonce]
             self._handle_challenge_answer(member, link, asked, source, now)
-            if asked == self.address_of(member):
+            if asked == self._route_address(member):
                 self._update_relay_trial(link, dict(message.distances), now)
             if has_ip_address_length(message.seen) or (message.direct and not message.seen):
                 self._record_observed_address(member, message.seen, now)
@@ -313,6 +345,18 @@ class PeerPathSelector:
         for peer in self._members:
             self.member_changed(peer, now)
 
+    def set_punched(self, peer: HostId, path: DirectPath | None) -> None:
+        """Let a relayed peer's traffic take a direct path, or with None return it to the relay."""
+        if path == self.punched.get(peer):
+            return
+        if path is None:
+            del self.punched[peer]
+        else:
+            self.punched[peer] = path
+        self._stale = True
+        self._changed.append(peer)
+        self._swim.excuse(peer)
+
     def set_tunnel(self, up: bool, now: float) -> None:
         """Note whether this host's WireGuard tunnel works. Without it, no relay can be used."""
         if up != self._tunnel_up:
@@ -370,7 +414,7 @@ class PeerPathSelector:
         # A server does not call private addresses, which its provider may take for a scan. If it does have a
         # direct path to a hidden host, that host's own checks reveal it.
         recorded = [member.address] if self._own_member_facts.hidden or not member.facts.hidden else []
-        candidates = [*recorded, self.address_of(member), *link.sources]
+        candidates = [*recorded, self._route_address(member), *link.sources]
         relays = sorted(self.topology.relays if link.lost_at is not None else {link.nearer} - {b""})
         candidates += [
             Address.unpack(tunnel.address_via_relay(relay, member.id), member.facts.port) for relay in relays
@@ -405,7 +449,7 @@ class PeerPathSelector:
         is_genuine = source == asked or (
             path.kind == RECORDED and (source.host == asked.host or not member.facts.hidden)
         )
-        if asked == self.address_of(member):
+        if asked == self._route_address(member):
             self._adopt_working_path(member, link, path if is_genuine else link.route, now)
         elif is_genuine:
             is_nearer = path.kind == RELAYED and path.relay == link.nearer
@@ -446,7 +490,7 @@ class PeerPathSelector:
 
     def _adopt_working_path(self, member: Member, link: _PeerPathState, path: Route, now: float) -> None:
         """End a check, because ``path`` works."""
-        was = self.address_of(member)
+        was = self._route_address(member)
         was_lost = link.lost_at is not None
         seen = self._seen(member)
         if path.kind == RECORDED and not (
@@ -462,7 +506,7 @@ class PeerPathSelector:
         link.tries = 0
         self._set_peer_route(member, replace(path, seen=link.route.seen), now)
         link.due = now + CHECK_S if self._needs_regular_checks(member) else math.inf
-        address = self.address_of(member)
+        address = self._route_address(member)
         if address != was or was_lost:
             link.sources = []
             self._stale = True
@@ -488,7 +532,7 @@ class PeerPathSelector:
         if link.lost_at is None:
             link.lost_at = now
             self._changed.append(member.id)
-        away = member.state not in PARTICIPATES or member.restarting(now) or self._is_forgotten(member.id)
+        away = member.state not in PARTICIPATES or member.restarting(now) or self.is_forgotten(member.id)
         if away or not self._tunnel_up:
             link.search_at = math.inf
         elif link.search_at == math.inf:
@@ -515,6 +559,8 @@ class PeerPathSelector:
         if route == link.route:
             return
         link.route = route
+        if route.kind != RELAYED:
+            self.set_punched(member.id, None)
         self._stale = True
         self._changed.append(member.id)
         before = self._store.get(Kind.ROUTE, member.id)
@@ -551,7 +597,7 @@ class PeerPathSelector:
 
         Then the last server has left, and with it the evidence that this host is behind NAT.
         """
-        links = (each for each in self._links.items() if not self._is_forgotten(each[0]))
+        links = (each for each in self._links.items() if not self.is_forgotten(each[0]))
         paths = {(self._members[peer].facts.hidden, link.route.kind) for peer, link in links}
         return (True, RELAYED) in paths and (False, RECORDED) not in paths
 
@@ -578,13 +624,13 @@ class PeerPathSelector:
         if not self.manages_path_to(member) or member.state is not State.ALIVE or member.facts.no_relay:
             return False
         reach = self.reach(member.id)
-        unusable = reach.lost or member.cut_off or self._is_forgotten(member.id)
-        return reach.kind not in ("relay", "none") and not unusable
+        unusable = reach.lost or member.cut_off or self.is_forgotten(member.id)
+        return reach.kind not in ("relay", "none") and member.id not in self.punched and not unusable
 
     def _compute_topology(self) -> NatTopology:
         members = self._members
         own = self._own_member_facts
-        asking = (members[peer].facts for peer in self._notable if not self._is_forgotten(peer))
+        asking = (members[peer].facts for peer in self._notable if not self.is_forgotten(peer))
         named = {*own.relays}.union(*(facts.relays for facts in asking))
         present = (members[relay] for relay in named if relay in members)
         relays = frozenset(m.id for m in present if m.state is not State.LEFT and not m.facts.no_relay)
@@ -598,7 +644,9 @@ class PeerPathSelector:
             kind = self.reach(peer).kind
             if self._recorded_address_unusable(member, route):
                 indirect.add(peer)
-            if route.kind == RELAYED:
+            if peer in self.punched:
+                seen_at[peer] = self.punched[peer].address.packed
+            elif route.kind == RELAYED:
                 via[peer] = route.relay
             elif route.kind == LEARNED or (kind == "none" and member.facts.hidden):
                 seen_at[peer] = route.address
@@ -611,7 +659,8 @@ class PeerPathSelector:
             members[peer].facts.hidden or self._has_other_ip_family(members[peer]) for peer in self._notable
         )
         needed = own.hidden or far or self._me in relays or bool(own.relays or via or seen_at)
-        return NatTopology(needed, frozenset(indirect), seen_at, via, frozenset(keepalive), relays)
+        ports = {peer: path.address.port for peer, path in self.punched.items()}
+        return NatTopology(needed, frozenset(indirect), seen_at, via, frozenset(keepalive), relays, ports)
 
     def _recorded_address_unusable(self, member: Member, route: Route) -> bool:
         """Return whether a member's recorded address is useless from here, or may be another machine's."""

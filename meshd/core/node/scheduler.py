@@ -3,6 +3,7 @@
 import math
 
 from meshd.core.node.broadcast import Broadcaster
+from meshd.core.node.direct import DirectPaths
 from meshd.core.node.dismissal import RemovalConfirmation
 from meshd.core.node.events import KeyringChanged, PathMtuChanged, RouteChanged, TopologyChanged
 from meshd.core.node.fetches import LargeRecordFetches
@@ -28,6 +29,7 @@ class Scheduler:
         *,
         swim: Swim,
         routes: PeerPathSelector,
+        direct: DirectPaths,
         sealer: Sealer,
         ring: RingKeys,
         path_mtu: PathMtuDiscovery,
@@ -44,6 +46,7 @@ class Scheduler:
     ) -> None:
         self._swim = swim
         self._routes = routes
+        self._direct = direct
         self._sealer = sealer
         self._ring = ring
         self._path_mtu = path_mtu
@@ -73,6 +76,7 @@ class Scheduler:
             self._key_exchange.deadline(),
             self._dismissal.deadline,
             self._routes.deadline(),
+            self._direct.deadline(),
         )
 
     def tick(self, now: float) -> None:
@@ -86,6 +90,7 @@ class Scheduler:
         if now >= self._path_mtu.deadline():
             self._path_mtu.tick(now)
         self._routes.tick(now)
+        self._direct.tick(now)
         if now >= self._hello_schedule.deadline():
             self._hello_schedule.tick(self._swim.members, now)
         if now >= self._key_exchange.deadline():
@@ -133,6 +138,8 @@ class Scheduler:
         self._swim_output.process(now)  # this host's own record may have changed
         for peer, message, address in self._routes.take_sends():
             self._sender.send_to_address(peer, message, address, now)
+        for outgoing in self._direct.take_sends():
+            self._sender.send_for_direct_path(outgoing)
         for peer in self._routes.take_changed():
             self._peers.choose_measured_path(peer, now)
             self._pending.events.append(RouteChanged(peer))

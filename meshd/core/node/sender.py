@@ -7,12 +7,17 @@ from meshd import messages as msg
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.core.node.outbox import Outbox
 from meshd.core.node.pathmtu import Probe
+from meshd.core.node.punch import Outgoing
 from meshd.core.wire.codec import encode_item, encode_message, encode_mtu_probe, join_messages
 from meshd.core.wire.seal import Sealer
 from meshd.model import Address, HostId, Item
 
 ANNOUNCE_ABOVE_BYTES = 1000  # larger records are not gossiped: peers are told to fetch them over TCP
 IP_UDP_BYTES = {4: 28, 16: 48}  # size of the IP and UDP headers, by the size of an address
+
+
+def _plaintext_size(packet_size: int, to: Address) -> int:
+    return packet_size - IP_UDP_BYTES[len(to.packed)] - HEADER_BYTES - TAG_BYTES
 
 
 class Sender:
@@ -37,6 +42,7 @@ class Sender:
         self.outbox = Outbox(now)
         self.datagrams: list[tuple[bytes, Address]] = []
         self.mtu_probes: list[tuple[bytes, Address]] = []
+        self.punches: list[tuple[bytes, Address, int]] = []  # each with its TTL
 
     def send_datagram(self, datagram: bytes, to: Address) -> None:
         """Queue a finished datagram."""
@@ -74,9 +80,24 @@ class Sender:
         """
         address = self._address_of(probe.peer)
         if address is not None and self._sealer.session_of(probe.peer) is not None:
-            room = probe.size - IP_UDP_BYTES[len(address.packed)] - HEADER_BYTES - TAG_BYTES
-            sealed = self._sealer.seal(probe.peer, encode_mtu_probe(probe.nonce, room), probe=True)
+            plaintext = encode_mtu_probe(probe.nonce, _plaintext_size(probe.size, address))
+            sealed = self._sealer.seal(probe.peer, plaintext, probe=True)
             (self.datagrams if probe.fragmented else self.mtu_probes).append((sealed, address))
+
+    def send_for_direct_path(self, outgoing: Outgoing) -> None:
+        """Queue a message about a direct path. If the peer's session is unknown, nothing is sent."""
+        peer, message, to, ttl, size = outgoing
+        if self._sealer.session_of(peer) is None:
+            return
+        if size and isinstance(message, msg.DirectProbe):
+            plaintext = encode_mtu_probe(message.nonce, _plaintext_size(size, to), msg.DirectProbe)
+        else:
+            plaintext = join_messages([encode_message(message)])
+        sealed = self._sealer.seal(peer, plaintext, probe=True)
+        if ttl:
+            self.punches.append((sealed, to, ttl))
+        else:
+            self.datagrams.append((sealed, to))
 
     def flush(self, now: float) -> None:
         """Pack the queued messages and records into datagrams, as far as the rate limit allows."""
@@ -87,6 +108,7 @@ class Sender:
         """Drop the datagrams that are encrypted but not yet drained."""
         self.datagrams.clear()
         self.mtu_probes.clear()
+        self.punches.clear()
 
     def _seal(self, host: HostId, plaintext: bytes, now: float, address: Address | None = None) -> None:
         address = address or self._address_of(host)

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from meshd import messages as msg
 from meshd.core.node.anti_entropy import AntiEntropy
 from meshd.core.node.broadcast import Broadcaster
+from meshd.core.node.direct import DirectPaths
 from meshd.core.node.events import StreamProbeWanted
 from meshd.core.node.hello_schedule import HelloSchedule
 from meshd.core.node.peers import PeerTracker
@@ -26,6 +27,7 @@ class SwimOutputHandler:
         *,
         swim: Swim,
         routes: PeerPathSelector,
+        direct: DirectPaths,
         peers: PeerTracker,
         pending: PendingWork,
         sender: Sender,
@@ -37,6 +39,7 @@ class SwimOutputHandler:
     ) -> None:
         self._swim = swim
         self._routes = routes
+        self._direct = direct
         self._peers = peers
         self._pending = pending
         self._sender = sender
@@ -79,6 +82,7 @@ class SwimOutputHandler:
                 self._pending.events.append(event)
             case StreamProbe():
                 self._routes.check(event.target, now)
+                self._direct.check(event.target, now)
                 if (address := self._peers.address_of(event.target)) is not None:
                     self._pending.events.append(StreamProbeWanted(event.target, address, event.nonce))
             case MemberDegraded(degraded=True):

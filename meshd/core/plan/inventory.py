@@ -95,6 +95,7 @@ ON_HOST = (
         ("meshd_clamp", "Fits packets to paths with a small MTU"),
         ("meshd_closing", "Lets connections that were accelerated close behind a stateful firewall"),
         ("meshd_copies", "Disconnects a Compose service's container if its data is on another host"),
+        ("meshd_direct", "Lets hosts behind NAT open direct paths from WireGuard's port"),
         ("meshd_dnsports", "Labels DNS queries from Docker's own bridges"),
         ("meshd_feeds", "Opens the feeds to containers"),
         ("meshd_guests", "Passes guests' DHCP requests to the daemon, and fits their TCP to the MTU"),
@@ -221,6 +222,7 @@ ON_HOST = (
         (reserved_numbers.SAMPLED_PRIORITY, "A sample of an accelerated flow"),
         (parse_packet_priority(reserved_numbers.PATH_PROBE), "A probe of the path to another host"),
         (reserved_numbers.DHCP_REPLY_PRIORITY, "A DHCP reply to a guest"),
+        (reserved_numbers.HOLE_PUNCH_PRIORITY, "A probe that opens a direct path through NAT"),
         (reserved_numbers.ENTRY_ZONES, "A reply to a forwarded client: the number of its conntrack zone"),
         (reserved_numbers.UNREACHABLE_PRIORITY, "A DNS query that gets an ICMP error as its answer"),
         (

@@ -121,6 +121,7 @@ PATH_PROBE = "0:3f"
 """Lets the daemon's probes reach another host's VXLAN port, which is closed to all other local processes."""
 
 DHCP_REPLY, DHCP_REPLY_PRIORITY = "0:40", 0x40  # the daemon's DHCP reply to a guest
+HOLE_PUNCH, HOLE_PUNCH_PRIORITY = "0:41", 0x41  # a gossip datagram that must leave from WireGuard's port
 
 UNREACHABLE_PRIORITY = 0x53_0001  # a datagram that meshd's rule rejects, so that the kernel sends an error
 FIRST_QUERY_LABEL = 0x5300_0000  # XOR a veth's ifindex: the DNS queries from that port of Docker's bridge

@@ -22,6 +22,9 @@ class NatTopology(msgspec.Struct, frozen=True):
     via: Mapping[HostId, HostId] = {}  # the relay through which this host reaches each relayed host
     keepalive: frozenset[HostId] = frozenset()  # the hosts that can reach this one only while it sends
     relays: frozenset[HostId] = frozenset()  # the hosts that some member uses or tries as a relay
+    # The hosts behind other NAT routers that need their relay no longer, each with its WireGuard port outside
+    # NAT. They are in ``seen_at``, and not in ``via``.
+    punched: Mapping[HostId, int] = {}
 
     @property
     def gossip_uses_tunnel(self) -> bool:

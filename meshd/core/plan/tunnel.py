@@ -231,6 +231,8 @@ def _adapt_peer_to_topology(
     roams = False
     if host in topology.via:
         endpoint = address_via_relay(topology.via[host], host)
+    elif host in topology.punched:
+        peer = msgspec.structs.replace(peer, port=topology.punched[host])
     elif host in topology.seen_at:
         roams = len(endpoint) in (0, len(peer.endpoint))  # the other IP version is not NAT's doing
     return msgspec.structs.replace(peer, endpoint=endpoint, roams=roams, relayed=frozenset(allowed))

@@ -36,6 +36,7 @@ SUPPORTED: tuple[str, ...] = (
     *sorted(_MINIMUM),
     "compose",  # answers queries about a Compose project's containers and data
     "crashes",  # keeps its CRASHES record up to date
+    "direct",  # opens direct paths between hosts behind NAT, and helps others to (node/direct.py)
 )
 
 

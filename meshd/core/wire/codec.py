@@ -38,6 +38,7 @@ from meshd.messages import (
     Ack,
     Announce,
     BlockAnswer,
+    DirectProbe,
     Message,
     MtuProbe,
     News,
@@ -99,16 +100,16 @@ def join_messages(parts: Sequence[bytes]) -> bytes:
     return pack_array(parts)
 
 
-def encode_mtu_probe(nonce: int, size: int) -> bytes:
-    """Build a plaintext of exactly ``size`` bytes that holds one padded MtuProbe.
+def encode_mtu_probe(nonce: int, size: int, kind: type[MtuProbe | DirectProbe] = MtuProbe) -> bytes:
+    """Build a plaintext of exactly ``size`` bytes that holds one padded probe.
 
     Raises ValueError if the padding would be less than PROBE_PADDING_MIN_BYTES.
     """
-    smallest = join_messages([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES)))])
+    smallest = join_messages([encode_message(kind(nonce, bytes(PROBE_PADDING_MIN_BYTES)))])
     padding = size - len(smallest)
     if padding < 0:
         raise ValueError(f"no padded probe has {size} bytes")
-    return join_messages([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES + padding)))])
+    return join_messages([encode_message(kind(nonce, bytes(PROBE_PADDING_MIN_BYTES + padding)))])
 
 
 PROBE_PADDING_MIN_BYTES = 256
@@ -119,7 +120,7 @@ the padding for an exact probe size is easy to compute.
 
 def is_mtu_probe(messages: Sequence[Message]) -> bool:
     """Return whether these messages are an MTU probe. Only such a probe may exceed DATAGRAM_MAX_BYTES."""
-    return len(messages) == 1 and isinstance(messages[0], MtuProbe)
+    return len(messages) == 1 and isinstance(messages[0], (MtuProbe, DirectProbe))
 
 
 # --- decoding -----------------------------------------------------------------------------------------------

@@ -238,8 +238,11 @@ class HostEvidence(msgspec.Struct, frozen=True):
     closed_chains: dict[str, str] | None = None
     route: str = ""  # how this host reaches the other one, as a sentence; "" if the path is direct
     relay: str = ""  # the name of the host that relays this host's packets to the other one, if any
-    direct: bool = True  # false if this host needs a relay to reach the other one, whether or not one works
+    # False if this host's gossip reaches the other one only inside the tunnel: it needs a relay, whether or
+    # not one works, or the path is ``punched``.
+    direct: bool = True
     translated: bool = False  # the other host is behind NAT, so this host sends to its router's address
+    punched: bool = False  # both hosts are behind NAT, and have opened a direct path between their routers
 
 
 class NoAnswerReason(msgspec.Struct, frozen=True):
@@ -416,7 +419,7 @@ class PathEvidence(msgspec.Struct, frozen=True):
 
     @property
     def direct(self) -> bool:
-        """Whether the hosts need no relay. Only then can their packets be traced outside the tunnel."""
+        """Whether the hosts gossip outside the tunnel. Only then are their packets traced there."""
         return self.of(self.source).direct and self.of(self.target).direct
 
     @property

@@ -22,6 +22,7 @@ class PathMeasurement(msgspec.Struct, frozen=True, array_like=True):
     degraded: bool = False  # UDP datagrams to the other host get no answer
     broken: tuple[str, ...] = ()  # the transports (vxlan, wireguard) that pass no container traffic
     relay: str = ""  # the id of the host that relays the packets; "" if none does
+    reason: str = ""  # why they are relayed, or else why they bypass the relay between two NAT routers
 
 
 class Flaw(msgspec.Struct, frozen=True):
@@ -46,6 +47,15 @@ class RelayedPath(msgspec.Struct, frozen=True):
     start: str = msgspec.field(name="from")
     to: str = msgspec.field()
     via: str = msgspec.field()
+    reason: str = msgspec.field()
+
+
+class PunchedPath(msgspec.Struct, frozen=True):
+    """A direction in which two hosts behind different NAT routers need no relay."""
+
+    start: str = msgspec.field(name="from")
+    to: str = msgspec.field()
+    reason: str = msgspec.field()
 
 
 class Paths(msgspec.Struct, frozen=True):
@@ -60,6 +70,7 @@ class Paths(msgspec.Struct, frozen=True):
     flaws: list[Flaw]
     broken: list[BrokenPath]
     relayed: list[RelayedPath]
+    punched: list[PunchedPath]
 
 
 QUERY = Query("paths", NoneType, dict[str, PathMeasurement])
@@ -77,7 +88,8 @@ async def own_measurements(cluster: Cluster, prober: DataPathProber, _: None) ->
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
             broken = tuple(transport_name(each.encrypted) for each in outages if each.target == host)
             relay = cluster.node.routes.reach(host).relay.hex()
-            found[text_id(host)] = PathMeasurement(rtt_ms, *sizes, member.degraded, broken, relay)
+            reason = cluster.path_reason(host)
+            found[text_id(host)] = PathMeasurement(rtt_ms, *sizes, member.degraded, broken, relay, reason)
     return found
 
 
@@ -89,6 +101,7 @@ async def collect_paths(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
     rows = []
     flaws = []
     relayed = []
+    punched = []
     broken: list[BrokenPath] = []
     for host, start in zip(hosts, ids, strict=True):
         known = [told.get(host, {}).get(to) for to in ids]
@@ -99,6 +112,8 @@ async def collect_paths(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
             if path is not None and path.broken:
                 broken += [BrokenPath(start, to, each) for each in path.broken]
             if path is not None and path.relay:
-                relayed.append(RelayedPath(start, to, path.relay))
+                relayed.append(RelayedPath(start, to, path.relay, path.reason))
+            elif path is not None and path.reason:
+                punched.append(PunchedPath(start, to, path.reason))
         await trio.lowlevel.checkpoint()  # yield after each host's paths, because 300 hosts have 90,000 paths
-    return Paths(ids, rows, flaws, broken, relayed)
+    return Paths(ids, rows, flaws, broken, relayed, punched)

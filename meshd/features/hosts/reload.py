@@ -41,6 +41,7 @@ LIVE = frozenset(
         "log.level",
         "pools.v4",
         "pools.v6",
+        "wireguard.direct",
         "wireguard.relay",
     }
 )

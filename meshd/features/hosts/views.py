@@ -48,6 +48,8 @@ class MemberShape(msgspec.Struct, frozen=True):
     # null for this host itself, and for a host that has failed or left.
     path: str | None = None
     via: str | None = None  # the name of the relay, if ``path`` is "relay"
+    # Why it is relayed, or why it is reached directly although both hosts are behind different NAT routers.
+    path_reason: str | None = None
     behind_nat: bool = False
     public_address: str | None = None  # its address outside its NAT, if this host knows it
     relays_for: list[str] = []  # the names of the hosts that use it as a relay, or are trying to
@@ -126,6 +128,7 @@ def describe_member(cluster: Cluster, found: Member, away: Set[HostId]) -> Membe
         draining=(facts := cluster.hosts.get(found.id)) is not None and facts.draining,
         path=None if reach is None else reach.kind,
         via=cluster.host_name(reach.relay) if reach is not None and reach.relay else None,
+        path_reason=None if reach is None else cluster.path_reason(found.id) or None,
         behind_nat=found.facts.hidden,
         public_address=_public_address(cluster.node, found, mine=mine) if found.facts.hidden else None,
         relays_for=_relayed_host_names(cluster, found.id)

@@ -56,7 +56,7 @@ class BlockedPortCheck:
     def _is_reached_through_nat(self, peer: HostId) -> bool:
         """Return whether gossip currently reaches a peer through this host's NAT."""
         cluster = self._cluster
-        if peer not in cluster.hosts or peer not in cluster.members:
+        if peer not in cluster.hosts or peer not in cluster.members or cluster.node.routes.relay_of(peer):
             return False
         reach = cluster.node.routes.reach(peer)
         return cluster.members[peer].state is State.ALIVE and reach.kind == "nat" and not reach.lost

@@ -115,7 +115,10 @@ def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: 
     reached = [
         host
         for host in cluster.alive()
-        if host != cluster.me and host not in peers and routes.reach(host).kind not in ("relay", "none")
+        if host != cluster.me
+        and host not in peers
+        and routes.reach(host).kind != "none"
+        and not routes.relay_of(host)
     ]
     # A host behind NAT relays only for its own LAN, so it is no remedy while there is another one.
     reached = [host for host in reached if not members[host].facts.hidden] or reached

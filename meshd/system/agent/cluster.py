@@ -262,6 +262,15 @@ class Cluster(LiveTables):
             networks.update(feature_networks())
         return networks
 
+    def shares_encrypted_network(self, peer: HostId) -> bool:
+        """Return whether a peer has an endpoint on an encrypted network that this host uses."""
+        shared = self.networks_in_use().intersection(self.endpoints.networks_of(peer))
+        return any(id_ in self.networks and is_encrypted(self.networks[id_]) for id_ in shared)
+
+    def path_reason(self, peer: HostId) -> str:
+        """Return why a peer is relayed, or why it bypasses the relay between two NAT routers, or else ""."""
+        return self.node.direct.reason(peer, self.shares_encrypted_network)
+
     def tunnel(self, attaching: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
         """Return the desired state of the WireGuard tunnel, or None if this host does not need it.
 

@@ -19,6 +19,7 @@ import trio
 from meshd.config import DATAGRAM_MAX_BYTES
 from meshd.core.node import Node, NodeEvent
 from meshd.core.plan import tunnel
+from meshd.core.plan.reserved_numbers import HOLE_PUNCH_PRIORITY
 from meshd.core.wire import filter as packet_filter
 from meshd.errors import ConfigError
 from meshd.model import Address, HostId
@@ -83,6 +84,14 @@ def _dont_fragment_options(sock: socket.socket) -> list[tuple[int, int, int]]:
     return [
         (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE),
         (socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1),
+    ]
+
+
+def _punch_options(ttl: int) -> list[tuple[int, int, int]]:
+    """Return the socket options for a datagram that leaves from WireGuard's port (relays/directrules.py)."""
+    return [
+        (socket.SOL_SOCKET, socket.SO_PRIORITY, HOLE_PUNCH_PRIORITY),
+        (socket.IPPROTO_IP, socket.IP_TTL, ttl),
     ]
 
 
@@ -180,7 +189,8 @@ class GossipDriver:
                 datagrams = self.node.take_datagrams()
                 events = self.node.take_events()
                 probes = self.node.take_probes()
-                if not (datagrams or events or probes):
+                punches = self.node.take_punches()
+                if not (datagrams or events or probes or punches):
                     break
                 # If a new session has begun, update the socket filter before sending. The old filter would
                 # drop the replies.
@@ -188,8 +198,10 @@ class GossipDriver:
                     self._filter_tag = self.node.sealer.tag
                     for sock in (self._sock, *self._extra_sockets.values()):
                         attach_session_filter(sock, self._filter_tag)
-                if probes:
-                    self._send_mtu_probes(probes)
+                for datagram, address in probes:
+                    self._send_unfragmented(datagram, address)
+                for datagram, address, ttl in punches:
+                    self._send_unfragmented(datagram, address, *_punch_options(ttl))
                 for datagram, address in datagrams:
                     self.send(datagram, address)
                 if not events:
@@ -218,22 +230,21 @@ class GossipDriver:
                     "datagram not sent", to=str(address), error=error.strerror, times=self.send_errors
                 )
 
-    def _send_mtu_probes(self, probes: list[tuple[bytes, Address]]) -> None:
-        """Send path MTU probes with DF set. A probe that the kernel rejects counts as lost.
+    def _send_unfragmented(self, datagram: bytes, address: Address, *more: tuple[int, int, int]) -> None:
+        """Send a probe with DF set, and with ``more`` socket options. If the kernel rejects it, it is lost.
 
-        They use the gossip socket, so that filtering, keys and replies work as for any other datagram.
+        Probes use the gossip socket, so that filtering, keys and replies work as for any other datagram.
         """
-        for datagram, address in probes:
-            if (sock := self._socket_for(address)) is None:
-                continue
-            options = _dont_fragment_options(sock)
-            saved_options = [(level, name, sock.getsockopt(level, name)) for level, name, _ in options]
+        if (sock := self._socket_for(address)) is None:
+            return
+        options = [*_dont_fragment_options(sock), *more]
+        saved_options = [(level, name, sock.getsockopt(level, name)) for level, name, _ in options]
+        with contextlib.suppress(OSError):
             for option in options:
                 sock.setsockopt(*option)
-            with contextlib.suppress(OSError):
-                sock.sendto(datagram, tuple(address))
-            for option in saved_options:
-                sock.setsockopt(*option)
+            sock.sendto(datagram, tuple(address))
+        for option in saved_options:
+            sock.setsockopt(*option)
 
     async def run(
         self, on_wakeup: Callable[[float], None] = lambda late: None, every_s: float = math.inf

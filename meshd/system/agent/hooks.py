@@ -82,6 +82,8 @@ class Hooks:
 
     They run after a drain, and with the argument True before the host leaves the cluster or shuts down.
     """
+    on_stop: Sequence[Callable[[], Awaitable[None]]] = ()
+    """Functions that run when a signal stops the daemon, while gossip and the reconciler still work."""
     on_leave: Sequence[Callable[[], Awaitable[None]]] = ()
     """Functions that remove the feature's kernel objects after this host has left the cluster.
 
@@ -126,6 +128,7 @@ class HookRegistry:
         self._waiting_tasks: list[Task] = []
         self._spawn: Callable[[Task], None] = self._waiting_tasks.append
         self._hand_over: list[Callable[[bool], Awaitable[list[str]]]] = []
+        self.on_stop: list[Callable[[], Awaitable[None]]] = []
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[PeriodicJob] = []
         self._missing: list[Callable[[], Awaitable[list[objects.Finding]]]] = []
@@ -146,6 +149,7 @@ class HookRegistry:
         for task in hooks.tasks:
             self._spawn(task)
         self._hand_over += hooks.hand_over
+        self.on_stop += hooks.on_stop
         self.on_leave += hooks.on_leave
         self.jobs += hooks.jobs
         self._missing += hooks.missing

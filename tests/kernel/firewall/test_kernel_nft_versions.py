@@ -20,6 +20,7 @@ from meshd.features.lanaddress import rules as lanrules
 from meshd.features.monitor import frames
 from meshd.features.policy.enforce import ledger
 from meshd.features.policy.nftables import chains, kubeproxy
+from meshd.features.relays.directrules import DirectRules
 from meshd.features.relays.rules import RelayRules
 from meshd.features.services.balancing import rules
 from meshd.features.services.ports import hostaccess
@@ -52,6 +53,7 @@ RULESETS = (
     SampleNotrackRules(),
     ConnectionCloseRules(),
     RelayRules(),
+    DirectRules(),
     lanrules.create_ruleset(),
     Ruleset("kubeproxy", kubeproxy.SETS, kubeproxy.CHAINS),
     Ruleset("ledger", ledger.SETS, {"inet": ""}),

@@ -96,8 +96,9 @@ def test_a_token_has_the_other_homes_name_as_soon_as_its_host_has_joined(tmp_pat
 
 
 @pytest.mark.parametrize(("interface", "network"), [(1492, 1370), (1500, 8858)], ids=["PPPoE", "jumbo"])
-def test_large_datagrams_leave_a_home_whose_own_interface_is_too_small(tmp_path, interface, network):
-    with sites(tmp_path, 3, (Home(1, (2,)), Home(2, (3,))), bare=True) as site:
+@pytest.mark.parametrize("relayed", [True, False], ids=["relayed", "direct"])
+def test_large_datagrams_leave_a_home_whose_own_interface_is_too_small(tmp_path, interface, network, relayed):
+    with sites(tmp_path, 3, (Home(1, (2,)), Home(2, (3,), random_ports=relayed)), bare=True) as site:
         server, *hidden = site.hosts
         wires.batch(server.ns, [f"link set eth0 mtu {9000 if network > 1500 else 1500}"])
         site.join(server)
@@ -109,6 +110,8 @@ def test_large_datagrams_leave_a_home_whose_own_interface_is_too_small(tmp_path,
         reaches(*hidden, "relay", server)
         *others, home = (site.attach(host, "blue", host.name) for host in site.hosts)
         talk(*others, home)
+        if not relayed:
+            reaches(*hidden, "nat")
         for other, target in itertools.product(others, (home.v4, home.v6)):
             ping = [*wires.netns_prefix(other.ns), "ping", "-nq", "-c1", "-W1", "-s3000", target]
             wait_for(" ".join(ping), RESUMES_S, lambda ping=ping: not subprocess.call(ping))

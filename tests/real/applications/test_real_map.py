@@ -257,12 +257,18 @@ def test_relays_and_hosts_behind_nat_are_shown(window: Browser, tmp_path: Path) 
     server["relays_for"] = ["h2", "h3"]
     for number, home in enumerate(homes, start=1):
         home |= {"behind_nat": True, "public_address": f"203.0.113.{number}"}
-    told["checks"]["paths"]["relayed"] = [{"from": host_id(2), "to": host_id(3), "via": host_id(1)}]
+    told["checks"]["paths"]["relayed"] = [
+        {"from": host_id(2), "to": host_id(3), "via": host_id(1), "reason": "it broke"}
+    ]
+    told["checks"]["paths"]["punched"] = [{"from": host_id(1), "to": host_id(3), "reason": "it opened"}]
     show(window, tmp_path, told)
     tiles = window.ask("[...byId('hosts').children].map(tile => tile.textContent)")
     assert "relays for h2, h3" in tiles[0]
     assert "behind NAT at 203.0.113.2" in tiles[2]
     assert window.ask("byId('lines').querySelectorAll('line.relayed').length") == 1
     assert "via h1, 0.2 ms" in window.ask("byId('lines').textContent")
-    assert "h2h30.2 msh1" in window.ask("byId('path-rows').textContent")
+    assert "direct, 0.2 ms" in window.ask("byId('lines').textContent")
+    rows = window.ask("byId('path-rows').textContent")
+    assert "h2h30.2 msrelayed via h1 because it broke" in rows
+    assert "h1h30.2 msdirect because it opened" in rows
     assert (title(window), window.said) == ("✓ All is well", [])

@@ -23,7 +23,7 @@ OPEN_PORTS = manual.lines(manual.page("docs/operation/firewalls.md"), ".*7947")
 def relay(tmp_path):
     """A server and two homes that have not joined yet, and the system that runs the server's firewall."""
     root = base("firewalld", "ufw", release="trixie")
-    with sites(tmp_path, 3, (Home(1, (2,)), Home(2, (3,))), bare=True) as site:
+    with sites(tmp_path, 3, (Home(1, (2,)), Home(2, (3,), random_ports=True)), bare=True) as site:
         shown, script = LABS / f"nft-{site.lab.id}", tmp_path / "nft"
         site.stack.callback(shutil.rmtree, shown, ignore_errors=True)
         system = BootedHost(site.lab.id, 1, [root], tmp_path)

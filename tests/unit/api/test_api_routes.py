@@ -156,6 +156,7 @@ async def test_members_have_the_contracts_fields():
         "incarnation": 1, "self": False, "degraded": False, "restarting": False, "rtt_ms": 0.25, "version": __version__,
         "last_seen_s": 1.5,
         "path_mtu": None,
+        "path_reason": None,
         "forgotten": False,
         "expelled": False,
         "admitted": True,

@@ -18,6 +18,9 @@ from meshd.messages import (
     BlockAsk,
     Buckets,
     Challenge,
+    DirectAck,
+    DirectOffer,
+    DirectProbe,
     Done,
     Held,
     Hold,
@@ -254,6 +257,10 @@ ITEMS: dict[str, Item] = {
         Kind.MEMBER, b"\xe8" * 16, Version(1_790_000_000_000, Rank.ALIVE, SESSION),
         MemberFacts("host7", bytes((192, 168, 1, 2)), 7947, SESSION, hidden=True, no_relay=True, relays=(A,)),
     ),
+    "member-no-direct": Item(
+        Kind.MEMBER, b"\xd9" * 16, Version(1_790_000_000_000, Rank.ALIVE, SESSION),
+        MemberFacts("host8", bytes((192, 168, 1, 3)), 7947, SESSION, hidden=True, no_direct=True),
+    ),
     "endpoint-labels": Item(
         Kind.ENDPOINT, b"\xe7" * 16, Version(1_790_000_000_001, 1, A),
         Endpoint(NET, A, "db", 5, (V4,), MAC, "eth0", labels=("app=db", "tier="), labels_pending=True,
@@ -375,6 +382,9 @@ MESSAGES: dict[str, Message] = {
     "response": Response(7, V4),
     "response-direct": Response(7, direct=True),
     "response-distances": Response(7, distances=((b"r" * 16, 311),)),
+    "direct-offer": DirectOffer((V4, 17947), (V4, 40000), 1492, fragments=True),
+    "direct-probe": DirectProbe(7, bytes(3)),
+    "direct-ack": DirectAck(7),
     "path-answer": PathAnswer(b"nonce", arrived=True),
 }
 

@@ -196,7 +196,9 @@ def _nat_and_relay_findings(path: PathEvidence) -> Iterator[Finding]:
 
 
 def _relay_suffix_text(path: PathEvidence) -> str:
-    return f" through the relay {path.relay}" if path.relay else ""
+    if path.relay:
+        return f" through the relay {path.relay}"
+    return " on a direct path" if path.of(path.source).punched else ""
 
 
 def _were_udp_probes_delivered(path: PathEvidence) -> bool:

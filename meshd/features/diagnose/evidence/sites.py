@@ -28,6 +28,7 @@ class PeerPathFacts(NamedTuple):
     relay: str = ""
     direct: bool = True
     translated: bool = False
+    punched: bool = False
 
 
 def peer_tcp_address(node: Node, host: HostId) -> Address | None:
@@ -52,18 +53,22 @@ def describe_peer_path(cluster: Cluster, host: HostId) -> PeerPathFacts:
     if host not in cluster.members:
         return PeerPathFacts()
     reach = cluster.node.routes.reach(host)
-    direct = reach.kind not in ("relay", "none")
+    punched = host in cluster.node.routes.punched
+    direct = reach.kind not in ("relay", "none") and not punched
     translated = is_behind_nat(cluster.node, host)
     if reach.lost:
         return PeerPathFacts(direct=direct, translated=translated)
     relay = cluster.host_name(reach.relay) if reach.relay else ""
+    why = cluster.path_reason(host)
     how = {
         "lan": f"over their LAN, at {reach.address.host}",
-        "nat": f"through NAT, at {reach.address.host}",
-        "relay": f"through the relay {relay}",
+        "nat": f"directly at {reach.address}, because {why}"
+        if punched
+        else f"through NAT, at {reach.address.host}",
+        "relay": f"through the relay {relay}; relayed because {why}",
     }.get(reach.kind)
     sentence = f"{cluster.host_name(cluster.me)} reaches {cluster.host_name(host)} {how}" if how else ""
-    return PeerPathFacts(sentence, relay, direct, translated)
+    return PeerPathFacts(sentence, relay, direct, translated, punched)
 
 
 async def relay_path_problems(cluster: Cluster, host: HostId, network: NetworkId) -> list[Step]:

@@ -51,7 +51,12 @@ def test_members_are_a_table_with_what_is_unusual_in_notes(daemon, meshctl):
         ({"path": "direct"}, "-"),
         ({"path": "nat", "behind_nat": True, "public_address": "192.0.2.9"}, "behind-nat at 192.0.2.9"),
         ({"path": "lan", "behind_nat": True}, "behind-nat,same-lan"),
-        ({"path": "relay", "via": "host3"}, "via host3"),
+        ({"path": "relay", "via": "host3"}, "relayed via host3"),
+        ({"path": "relay", "via": "host3", "path_reason": "it broke"}, "relayed via host3 because it broke"),
+        (
+            {"path": "nat", "behind_nat": True, "path_reason": "it works"},
+            "behind-nat,direct because it works",
+        ),
         ({"path": "none"}, "no-path"),
         ({"relays_for": ["a", "b"]}, "relays for a b"),
         ({"relays_for": [*"abcd"]}, "relays for 4 hosts"),

@@ -35,7 +35,7 @@ class Sends:
     def take_events(self):
         return []
 
-    take_probes = take_events
+    take_probes = take_punches = take_events
 
     def deadline(self):
         return float("inf")

@@ -122,7 +122,7 @@ class IdleNode:
     def take_datagrams(self):
         return []
 
-    take_events = take_probes = take_datagrams
+    take_events = take_probes = take_punches = take_datagrams
 
 
 async def rounds(loop, times, clock):
