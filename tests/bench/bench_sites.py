@@ -1,8 +1,8 @@
 """Hosts behind NAT, and relays: how soon traffic resumes, what a relay costs, and whether the cluster stays quiet.
 
-    python tests/bench/bench_sites.py [resume] [throughput] [quiet] [home] [renamed]
+    python tests/bench/bench_sites.py [resume] [throughput] [direct] [idle] [quiet] [home] [renamed]
 
-Without an argument, all parts run, which takes about forty minutes. Prints; asserts nothing.
+Without an argument, all parts run, which takes about an hour. Prints; asserts nothing.
 """
 
 import argparse
@@ -17,14 +17,26 @@ from pathlib import Path
 from benchlib import show
 from pairs import MESHD, Pair, compare, set_netfilter
 
-from meshctl.lab.homes import Home
+from meshctl.lab.homes import SITES, Home
 from meshctl.lab.host import Host
+from meshctl.lab.ping import Ping
 from meshctl.namespaces.process import signals_raised
 from tests.lab import lines
 from tests.lab.labtools import Attached
-from tests.lab.sites import TWO_SERVERS, Sites, answers, complaints, reaches, relay_of, sites, talk
+from tests.lab.sites import (
+    ORDINARY_HOMES,
+    TWO_SERVERS,
+    Sites,
+    answers,
+    complaints,
+    reaches,
+    relay_of,
+    sites,
+    talk,
+)
 
 RELAYED_TO_REACH = 0.4
+DIRECT_TO_REACH = 0.9
 QUIET_S = 600
 
 
@@ -86,6 +98,76 @@ def throughput(folder: Path, rounds: int) -> None:
         compare(
             "TCP, relayed", "Gbit/s", pairs, lambda pair: pair.tcp(1), 3 * rounds, to_reach=RELAYED_TO_REACH
         )
+
+
+def direct(folder: Path, rounds: int) -> None:
+    """Two homes with ordinary routers: their direct path beside paths that need no relay, and its failure."""
+    layout = Home(1, (3,)), Home(2, (4,)), Home(3, (5,))
+    with sites(folder, 5, layout, bare=True) as site, ExitStack() as stack:
+        *servers, one, other, forwarded = site.hosts
+        lines.forward_ports(site, forwarded)
+        for host in (*servers, one, other):
+            site.join(host, wireguard={"relay": host in servers})
+        site.join(forwarded, gossip={"advertise": site.public(forwarded)}, wireguard={"relay": False})
+        site.set_hops()
+        containers = site.containers("blue")
+        reaches(one, other, "nat")
+        talk(*containers)
+        set_netfilter(site.lab, on=True)
+        pairs = {}
+        for name, (client, server) in {
+            MESHD: containers[2:4],
+            "two servers": containers[:2],
+            "a home with forwarded ports": containers[2::2],  # this path also crosses two routers
+        }.items():
+            pairs[name] = Pair(client.ns, server.ns, server.v4)
+            stack.callback(pairs[name].close)
+        print("WireGuard:", one.status()["encryption"])
+        compare(
+            "TCP, direct", "Gbit/s", pairs, lambda pair: pair.tcp(1), 3 * rounds, to_reach=DIRECT_TO_REACH
+        )
+        before = sum(map(lines.received_bytes, servers))
+        downloaded = pairs[MESHD].iperf("-R")["sum_received"]["bytes"]
+        passed = sum(map(lines.received_bytes, servers)) - before
+        print(f"a download of {downloaded:,} bytes: the servers received {passed:,}; to reach: under 1 %")
+        seconds = []
+        for _ in range(rounds):
+            time.sleep(random.uniform(2, 5))
+            ping = Ping(containers[2].ns, containers[3].v4, every_ms=20)
+            began = time.monotonic()
+            with site.cut(one, other):
+                time.sleep(6)
+                elapsed_s = time.monotonic() - began
+                counts = ping.result()
+            seconds.append(elapsed_s * counts.lost / counts.sent)
+            one.stop()  # a restart ends the pause before the next attempt
+            one.start()
+            reaches(one, other, "nat")
+        show("loss when the direct path is cut", seconds, "s", "to reach: 3")
+
+
+def idle(folder: Path, _: int) -> None:
+    """The idle traffic of a server and of a host at home, with direct paths and without."""
+    with ExitStack() as stack:
+        labs = {}
+        for name, layout, allowed in (
+            ("turned off", ORDINARY_HOMES, False),
+            ("direct", ORDINARY_HOMES, True),
+            ("attempts fail", SITES, True),
+        ):
+            (own := folder / str(len(labs))).mkdir()
+            labs[name] = site = stack.enter_context(sites(own, 4, layout, bare=True))
+            for host in site.hosts:
+                site.join(host, wireguard={"direct": allowed})
+            talk(*site.containers("blue"))
+        time.sleep(60)
+        hosts = {(name, n): site.hosts[n] for name, site in labs.items() for n in (0, 3)}
+        before = {key: lines.sent_bytes(host) for key, host in hosts.items()}
+        time.sleep(QUIET_S)
+        sent = {key: lines.sent_bytes(host) - before[key] for key, host in hosts.items()}
+        for (name, n), count in sent.items():
+            ratio = count / sent["turned off", n]
+            print(f"{name}, {'home' if n else 'server'}: {count / QUIET_S:.0f} bytes/s, {ratio:.2f} times")
 
 
 def quiet(folder: Path, _: int) -> None:
@@ -150,7 +232,7 @@ def renamed(folder: Path, rounds: int) -> None:
 
 
 PARTS: dict[str, Callable[[Path, int], None]] = {
-    part.__name__: part for part in (resume, throughput, quiet, home, renamed)
+    part.__name__: part for part in (resume, throughput, direct, idle, quiet, home, renamed)
 }
 
 
