@@ -101,6 +101,7 @@ class ServicesFeature(Feature):
         self.liveness = BackendLivenessProber(cluster, self.served, table)
         self.absence = AbsentHostTracker(cluster, table, resolver.directory)
         self.link_watch = LinkWatch(cluster)
+        self.ports = PortFirewallWatch(cluster, table)
 
         def paths_changed() -> None:
             table.set_broken(prober.broken())
@@ -213,13 +214,12 @@ class ServicesFeature(Feature):
     def _backend_hooks(self) -> Hooks:
         """Check and drain backends, and create the services that their labels declare."""
         cluster = self.cluster
-        table = self.service_table
         checker = self.checker
         monitor = self.monitor
         declarations = self.declarations
         declared = self.declared
         projects = self.projects
-        ports = PortFirewallWatch(cluster, table)
+        ports = self.ports
 
         def index_endpoint(change: Change) -> None:
             declarations.index(change)
@@ -246,12 +246,13 @@ class ServicesFeature(Feature):
             on_record={
                 Kind.ENDPOINT: endpoint_changed,
                 Kind.LOCAL_ENDPOINT: endpoint_changed,
+                Kind.ATTACHMENT: ports.host_access.attachment_changed,
                 Kind.SERVICE: service_changed,
                 Kind.LOCAL_SERVICE: service_changed,
                 Kind.NETWORK: network_changed,
                 Kind.CRASHES: monitor.crashes_changed,
             },
-            tasks=[checker.run, monitor.run],
+            tasks=[checker.run, monitor.run, ports.host_access.start],
             jobs=[
                 PeriodicJob(declared.apply, every_s=DECLARED_AGAIN_S),
                 PeriodicJob(projects.review),

@@ -25,6 +25,7 @@ from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.families import ip_version_of
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.store import Change
 from meshd.features.services.balancing.elements import assign_stable_numbers
 from meshd.features.services.balancing.returnpath import default_route_via_bridge, subnets
 from meshd.features.services.ports.flows import RequiredFlow, TrafficKind
@@ -83,12 +84,20 @@ class HostAccessRouting:
         self._in_use = False  # whether the last check has looked for such a rule
         self._marked: set[NetworkId] = set()
 
-    def endpoint_changed(self) -> None:
-        """Mark a new network's packets without waiting for the next check, which ignores unattached hosts."""
-        networks = self._cluster.networks
-        if not self._in_use and any(not networks[id_].host_access for id_ in self._networks()):
+    async def start(self) -> None:
+        """Restore the marks after a reboot."""
+        self._mark_new_networks()
+
+    def attachment_changed(self, change: Change) -> None:
+        """Follow an attachment's record, which is stored after that of its endpoint."""
+        if change.key.id in self._cluster.attachments.host_access():
+            self._mark_new_networks()
+
+    def _mark_new_networks(self) -> None:
+        """Do not wait for the periodic check, because the firewall drops packets until they are marked."""
+        if not self._in_use and self._networks():
             self._cluster.tasks.background(self.check)
-        elif self._needed and self._networks_to_mark() != self._marked:
+        elif self._networks_to_mark() != self._marked:
             self._cluster.tasks.background(self._update_marks_and_routes)
 
     async def check(self) -> None:

@@ -57,8 +57,6 @@ class PortFirewallWatch:
         """Follow an endpoint's record."""
         id_ = change.key.id
         endpoint = self._cluster.endpoints.get(change.key.id)
-        if endpoint is not None and endpoint.host == self._cluster.me:
-            self.host_access.endpoint_changed()
         if endpoint is not None and endpoint.published and endpoint.host == self._cluster.me:
             self._publishing[id_] = endpoint
             self.tables.put(id_, endpoint.network, published=True)
