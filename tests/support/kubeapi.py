@@ -11,9 +11,10 @@ import json
 import ssl
 import sys
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from ipaddress import ip_address
 from pathlib import Path
+from socketserver import ThreadingTCPServer
 
 WATCH_S = 6
 
@@ -52,6 +53,13 @@ def secret(folder):
     return json.dumps({"kind": "Secret", "data": data})
 
 
+class Server(ThreadingTCPServer):
+    """Unlike HTTPServer, it listens without first looking up its own name, which hangs on a host without DNS."""
+
+    allow_reuse_address = True
+    daemon_threads = True
+
+
 def server(folder, port=0):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
@@ -63,7 +71,7 @@ def server(folder, port=0):
             else:
                 self.wfile.write(b'{"metadata": {"resourceVersion": "1"}, "items": []}')
 
-    made = ThreadingHTTPServer(("127.0.0.1", port), Handler)
+    made = Server(("127.0.0.1", port), Handler)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / "server.pem")
     made.socket = context.wrap_socket(made.socket, server_side=True)

@@ -28,7 +28,7 @@ def url(tmp_path):
     with kubeapi.server(tmp_path / "api") as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
-        yield f"https://127.0.0.1:{server.server_port}"
+        yield f"https://127.0.0.1:{server.server_address[1]}"
         server.shutdown()
         thread.join()
 
