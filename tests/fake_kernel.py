@@ -10,6 +10,7 @@ import msgspec
 from meshd.core.plan.changes import ops
 from meshd.core.plan.objects import KernelDump, KernelObjects, Link
 from meshd.errors import KernelError
+from meshd.system.kernel.firewall.foreign import ForeignTablesSnapshot
 
 
 class FakeTables:
@@ -49,6 +50,9 @@ class FakeOpenings:
     def ensure(self, hook, *, wanted):
         self.wanted, edits, self.edits = wanted, self.edits, []
         return edits
+
+    def firewalls(self):
+        return ForeignTablesSnapshot(None, generation=None)
 
     def repair_queries(self):
         pass

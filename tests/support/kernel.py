@@ -11,6 +11,7 @@ from meshd.core.plan.host.forwarding import ForwardingSettings
 from meshd.core.plan.objects import Link
 from meshd.core.state import kubeservices
 from meshd.errors import KernelError
+from meshd.system.kernel.firewall.foreign import ForeignTablesSnapshot
 
 REFUSED_BY_KERNEL = KernelError("device mh", errno=95, words="operation not supported")
 
@@ -67,6 +68,9 @@ class FakeBridging:
 class NoFirewall:
     def closed_forward_chains(self):
         return {}
+
+    def firewalls(self):
+        return ForeignTablesSnapshot(None, generation=None)
 
 
 class NoTaps:
