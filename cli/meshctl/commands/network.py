@@ -9,7 +9,7 @@ from meshctl.errors import Failed, NotFound
 from meshctl.group import SuggestingGroup, repeatable_option
 from meshctl.listing import LABELS, Column, ListTable, Record
 from meshctl.output import Invocation
-from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
+from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD, means_off
 from meshctl.report import body_noting_if_existed, note, warn
 from meshctl.table import format_timestamp, key_value_lines, table
 
@@ -61,6 +61,11 @@ GATEWAY = (
     "Gateway address. At most one per subnet.  "
     "[default: this host's router for macvlan and ipvlan, otherwise the subnet's first address]"
 )
+ENCRYPTED = (
+    "Encrypt traffic between hosts with WireGuard, or send it in clear text.  "
+    "[default: encrypted if a host has a public address or is behind NAT]"
+)
+ENCRYPT = "Encrypt the network, which cannot be undone, or accept clear text even on the internet."
 ADD_SUBNET = "Add a subnet. On a dual-stack network, give it twice: for IPv4 and for IPv6."
 
 
@@ -99,7 +104,7 @@ def network() -> None:
     help="Give each host that has an endpoint on the network its own address on it.",
 )
 @click.option("--broadcast", is_flag=True, help="Forward broadcast and multicast traffic between hosts.")
-@click.option("--encrypted", is_flag=True, help="Encrypt traffic between hosts with WireGuard.")
+@click.option("--encrypted/--no-encrypted", default=None, help=ENCRYPTED)
 @click.option(
     "--kubernetes", is_flag=True, help="Create a Kubernetes pod network (see docs/runtimes/kubernetes.md)."
 )
@@ -108,7 +113,7 @@ def network() -> None:
     type=MTU,
     metavar="BYTES",
     help="Maximum packet size.  [default: the largest that fits the physical network, "
-    "but no jumbo frames with --encrypted]",
+    "but no jumbo frames on an encrypted network]",
 )
 @click.option(
     "--vni",
@@ -138,8 +143,15 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     for key in ("allow", "routed", "vip"):  # these take lists, so the last value is not meant to win
         if len(values := dict.fromkeys(value for name, value in wanted["options"] if name == key)) > 1:
             raise click.UsageError(f"--opt {key} is given several times: write {key}={','.join(values)}")
-    switched_on = {flag: "yes" for flag in ("encrypted", "kubernetes") if wanted.pop(flag)}
-    wanted.update(options={**dict(wanted["options"]), **switched_on}, labels=dict(wanted["labels"]))
+    options = dict(wanted["options"])
+    if wanted.pop("kubernetes"):
+        options["kubernetes"] = "yes"
+    if (encrypted := wanted.pop("encrypted")) is not None:
+        if "encrypted" in options and means_off(options["encrypted"]) == encrypted:
+            flag = "--encrypted" if encrypted else "--no-encrypted"
+            raise click.UsageError(f"{flag} contradicts --opt encrypted: give only one of them")
+        options["encrypted"] = "yes" if encrypted else "no"
+    wanted.update(options=options, labels=dict(wanted["labels"]))
     for flag in ("parent", "mode"):
         if wanted[flag] is None:
             del wanted[flag]
@@ -206,13 +218,24 @@ def fdb(invocation: Invocation, name: str) -> list[Record]:
 @click.option("--gateway", "gateways", type=IP, multiple=True, help="Gateway address of an added subnet.")
 @click.option("--label", "labels", type=KEY_VALUE, multiple=True, help="Set a label.")
 @click.option("--label-rm", "remove_labels", metavar="KEY", multiple=True, help="Remove a label.")
+@click.option("--encrypted/--no-encrypted", default=None, help=ENCRYPT)
 @click.pass_obj
-def update(invocation: Invocation, /, name: str, **wanted: Any) -> None:
-    """Add subnets to the network NAME, or change its labels."""
-    if not any(wanted.values()):
-        raise click.UsageError("nothing to change: give --add-subnet, --label or --label-rm")
+def update(invocation: Invocation, /, name: str, encrypted: bool | None, **wanted: Any) -> None:
+    """Encrypt the network NAME, add subnets to it, or change its labels.
+
+    With --encrypted, the command first tests WireGuard between all hosts that use the network. It succeeds
+    once none of them sends clear text. Containers keep their addresses and open connections.
+    """
+    if encrypted is None and not any(wanted.values()):
+        raise click.UsageError("nothing to change: give --encrypted, --add-subnet, --label or --label-rm")
     wanted["labels"] = dict(wanted["labels"])
-    NETWORKS.show(invocation, invocation.client.patch("networks", name, body=wanted))
+    client = invocation.client
+    if encrypted is not None:
+        wanted["encrypted"] = encrypted
+        client = client.for_all_hosts()
+    updated = client.patch("networks", name, body=wanted)
+    warn(*updated.get("warnings", ()))
+    NETWORKS.show(invocation, updated)
 
 
 @network.command()
