@@ -14,6 +14,7 @@ from meshd.features.conflicts.feature import ConflictsFeature
 from meshd.features.diagnose.context import DoctorContext, TraceContext
 from meshd.features.diagnose.feature import DiagnoseFeature
 from meshd.features.dns.feature import DnsFeature
+from meshd.features.encryption.feature import EncryptionFeature
 from meshd.features.endpoints.feature import EndpointsFeature
 from meshd.features.feeds.feature import FeedsFeature
 from meshd.features.flows.feature import FlowsFeature
@@ -59,6 +60,7 @@ class Features(NamedTuple):
     endpoints: EndpointsFeature
     monitor: MonitorFeature
     hosts: HostsFeature
+    encryption: EncryptionFeature
     relays: RelaysFeature
     bridges: BridgesFeature
     clients: ClientsFeature
@@ -89,12 +91,13 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
         ServiceIndex()
     )  # the services feature writes it; earlier features must respect its addresses and ports
     events = EventsFeature(cluster)
-    networks = NetworksFeature(cluster, grant_requests, cluster_lock)
     addresses = AddressesFeature(cluster, grant_requests, served)
     dns = DnsFeature(cluster)
     endpoints = EndpointsFeature(cluster, addresses.ctx, addresses.former_addresses, dns.resolver, ask)
     monitor = MonitorFeature(cluster, served)
     hosts = HostsFeature(cluster, seeds, endpoints.ctx, monitor.prober, served)
+    encryption = EncryptionFeature(cluster, served, hosts.narrow_paths)
+    networks = NetworksFeature(cluster, grant_requests, cluster_lock, encryption)
     relays = RelaysFeature(cluster, served)
     bridges = BridgesFeature(cluster)
     clients = ClientsFeature(endpoints.ctx, dns.resolver, host_key)
@@ -149,7 +152,7 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     cni = CniFeature(cluster, endpoints.ctx, dns.resolver, kubernetes.enforcer)
     acceleration = AccelerationFeature(cluster, monitor.prober)
     return Features(
-        events, networks, addresses, dns, endpoints, monitor, hosts, relays, bridges, clients, services,
-        lan_address, feeds, policy, guests, flows, apply, kubernetes, diagnose, conflicts, docker, cni,
-        acceleration,
+        events, networks, addresses, dns, endpoints, monitor, hosts, encryption, relays, bridges, clients,
+        services, lan_address, feeds, policy, guests, flows, apply, kubernetes, diagnose, conflicts, docker,
+        cni, acceleration,
     )  # fmt: skip

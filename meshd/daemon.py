@@ -110,7 +110,7 @@ async def _run(settings: Settings, source: Path) -> bool:
         gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
         gc.enable()  # __main__.py paused garbage collection to speed up the start
         startup.report_lost_or_cloned_state(cluster, daemon.features.endpoints.adoption, host)
-        facts = ownaddress.host_facts(cluster, place.underlay)
+        facts = ownaddress.host_facts(cluster, place.underlay, is_new=host.who.new)
         await _serve(daemon, facts, passed, watchdog)
         return cluster.left.is_set()
     raise AssertionError("unreachable: an error is raised, never swallowed")

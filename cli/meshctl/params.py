@@ -212,8 +212,3 @@ LISTENER = ParsedParamType("address:port", _parse_listen_address)
 PUBLICATION = ParsedParamType("publish", _parse_published_port)
 PORT = click.IntRange(1, 65535)
 FOLDER = DirectoryPathType(readable=False, path_type=Path)
-
-
-def means_off(value: str) -> bool:
-    """Return whether a value turns a network's option off. An empty value turns it on."""
-    return value.lower() in ("no", "false", "off", "0")

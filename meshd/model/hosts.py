@@ -95,6 +95,9 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     nic_addresses: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=64)] = ()
     # While the host uses a fallback address, the one that it has lost and will return to. Peers ignore it.
     lost_address: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    # False if the host joined with release 0.2.2314 or an earlier one. It may then depend on the plain
+    # overlays of that time, even at a public address (state/networks/encrypted.py).
+    avoids_clear_text: bool = False
 
 
 class Forgotten(Extensible, frozen=True, array_like=True, gc=False):

@@ -56,6 +56,11 @@ class Network(Extensible, frozen=True, array_like=True):
     broadcast: bool = False  # broadcast and multicast frames reach all endpoints
     proof: Proof = b""
     seen: Seen = ()
+    # Why an overlay's hosts may send clear text (state/networks/encrypted.py). It is "" if they may not, and
+    # on a plain overlay that release 0.2.2314 or an earlier one created.
+    clear_text: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    # The overlay is encrypted, but its MTU may leave no room for WireGuard (hosts/narrowpaths.py).
+    oversized: bool = False
 
 
 class Removed(Extensible, frozen=True, array_like=True, gc=False):

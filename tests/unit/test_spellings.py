@@ -121,7 +121,7 @@ MEANINGS = {
     select: {"app==web": "app=web", "tier=a, app=b": "app=b,tier=a"},
     option: {
         "encrypted=True": {"encrypted": "yes"},
-        "encrypted=off": {},
+        "encrypted=off": {"encrypted": "no"},
         "kubernetes=false": {},
         "default-route=0": {"default-route": "no"},
         "isolate-ports=ON": {"isolate-ports": "yes"},

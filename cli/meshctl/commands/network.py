@@ -9,8 +9,9 @@ from meshctl.errors import Failed, NotFound
 from meshctl.group import SuggestingGroup, repeatable_option
 from meshctl.listing import LABELS, Column, ListTable, Record
 from meshctl.output import Invocation
-from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD, means_off
+from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
 from meshctl.report import body_noting_if_existed, note, warn
+from meshctl.switches import means_off
 from meshctl.table import format_timestamp, key_value_lines, table
 
 NETWORKS = ListTable(
@@ -221,7 +222,7 @@ def fdb(invocation: Invocation, name: str) -> list[Record]:
 @click.option("--encrypted/--no-encrypted", default=None, help=ENCRYPT)
 @click.pass_obj
 def update(invocation: Invocation, /, name: str, encrypted: bool | None, **wanted: Any) -> None:
-    """Encrypt the network NAME, add subnets to it, or change its labels.
+    """Encrypt the network NAME, add subnets, or change labels.
 
     With --encrypted, the command first tests WireGuard between all hosts that use the network. It succeeds
     once none of them sends clear text. Containers keep their addresses and open connections.

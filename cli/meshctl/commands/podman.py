@@ -41,10 +41,11 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
     else:
         given = [key for key in FLAG_OPTIONS if key.replace("-", "_") in request]
         if differences := network_differences(client, request, given):
-            raise Failed(
-                f"network {name} exists with other settings: {'; '.join(differences)}; nothing was changed",
-                "omit the differing settings to join the network as it is, or choose another name",
-            )
+            hint = "omit the differing settings to join the network as it is, or choose another name"
+            if SWITCHES.get(options.get("encrypted", "no").lower()) and "encrypted" not in found["options"]:
+                hint = f"to encrypt the existing network: meshctl network update {found['name']} --encrypted"
+            what = f"network {name} exists with other settings: {'; '.join(differences)}"
+            raise Failed(f"{what}; nothing was changed", hint)
         _check_routes(wanted, found["subnets"])
     return {
         **wanted,

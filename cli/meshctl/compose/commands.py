@@ -16,7 +16,7 @@ from meshctl.compose.files import inputmounts, override
 from meshctl.compose.files.selection import Selection, host_name, project_options
 from meshctl.compose.local import dryrun, interrupts, locations, lock, teardown
 from meshctl.compose.local.rollout import Rollout
-from meshctl.compose.model import placement, plan
+from meshctl.compose.model import networks, placement, plan
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.remote import hosts, worker
@@ -166,7 +166,7 @@ def _up_on_this_host(
     command, remembered = selection.locate()
     placed = placement.read(command.folder / placement.FILE, me)
     override.check_loader_is_used(command)
-    project = command.read()
+    project = networks.read_project(command)
     checks.check_options(project, options)
     classes = {} if os.geteuid() else inputmounts.classify(project, placed)  # that reads the files
     if dry_run:
@@ -179,7 +179,7 @@ def _up_on_this_host(
     with lock.hold(project.name, options.timeout) as has_waited:
         if has_waited:  # the other command may have replaced the files
             placed = placement.read(command.folder / placement.FILE, me)
-            project = command.read()
+            project = networks.read_project(command)
         made = checks.make_plan(client, me, project, placed, options)
         renames.check(command, project, options, selection.name)
         dockercli.print_dns_setup_note(client)

@@ -306,7 +306,7 @@ def _warn_of_other_addresses(own: ChosenAddress, directory: Path) -> None:
     """
     if own.others:
         is_public = ipaddress.ip_address(own.address).is_global
-        public = ", a public address, and only networks with --encrypted are encrypted" if is_public else ""
+        public = ", a public address, so new overlays are encrypted by default" if is_public else ""
         warn(
             f"other hosts will reach this host at {own.address} ({own.interface}){public}; "
             f"it also has {', '.join(own.others)}: to use another address, "

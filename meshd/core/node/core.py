@@ -328,6 +328,11 @@ class Node:
         self._path_mtu.measure(now)
         self._scheduler.flush(now)
 
+    def test_fragments(self, wanted: bool, now: float) -> None:
+        """Set whether to test all paths for IP fragments, rather than only the narrow ones."""
+        self._path_mtu.test_fragments(wanted, now)
+        self._scheduler.flush(now)
+
     def measure_path(self, peer: HostId, now: float) -> None:
         """Measure the path MTU to one peer at once. Poll ``measuring`` for completion."""
         self._path_mtu.measure_immediately(peer, now)

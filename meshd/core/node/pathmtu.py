@@ -7,7 +7,8 @@ version without MTU probes. All sizes are of whole IP packets, in bytes.
 
 If a path is found as narrow as before, one more probe tests whether it carries IP fragments. That probe has
 the full size. The kernel splits it, because the peer has had a route with the path's MTU since the previous
-measurement (hosts/narrowpaths.py).
+measurement (hosts/narrowpaths.py). A path that is not narrow gets such a test only on request, with a probe
+that is one byte too large for it.
 
 Measuring a narrow path takes a dozen large packets, and most such paths stay narrow, as DSL lines do. So once
 the result has been confirmed, only spot checks follow: single probes that are expected to get lost.
@@ -38,6 +39,7 @@ TURN_MIN_S = 30.0
 NARROW_AGAIN_S = 10.0  # the pause before an unknown or newly reduced MTU is measured again
 # The interval between spot checks, which clear an alarm soon after a fix. The narrow paths take turns.
 SPOT_CHECK_S = 20.0
+PACKET_MAX_BYTES = 65535
 
 
 class Probe(msgspec.Struct, frozen=True):
@@ -55,7 +57,7 @@ class MeasuredPath(msgspec.Struct, frozen=True):
     peer: HostId
     mtu: int
     tried: int
-    fragments: bool | None = None  # whether a narrow path carries IP fragments; None if that was not tested
+    fragments: bool | None = None  # whether the path carries IP fragments; None if that was not tested
 
 
 class _MeasurementRound(msgspec.Struct):
@@ -66,6 +68,7 @@ class _MeasurementRound(msgspec.Struct):
     hint: int  # the path MTU from the previous measurement, which is probably still right
     size: int  # the size that is being probed
     lost: int  # the smallest probe size that went unanswered
+    split_size: int = 0  # if not 0, the size with which to test fragments on a path that is not narrow
     carried: int = 0  # the largest probe size that was answered
     confirming: bool = False
     fragmented: bool = False  # the path MTU is known, and fragments are being tested
@@ -92,22 +95,27 @@ class _MeasurementRound(msgspec.Struct):
         lost.
         """
         if self.confirming and not self.fragmented and self.carried == self.hint:
-            self.size = self.target
-            self.left = MTU_PROBE_TRIES
-            self.fragmented = True
+            self._test_fragments(self.target)
             return None
-        if self.confirming:
+        if self.confirming or self.fragmented:
             return self.carried
         if self.size == self.floor:
             return 0
         self.lost = self.size
         return self._next()
 
+    def _test_fragments(self, size: int) -> None:
+        self.size = size
+        self.left = MTU_PROBE_TRIES
+        self.fragmented = True
+
     def _next(self) -> int | None:
         self.left = MTU_PROBE_TRIES
-        if self.carried == self.target:
+        if self.carried == self.target and not self.split_size:
             return self.target
-        if not self.carried:
+        if self.carried == self.target:
+            self._test_fragments(self.split_size)
+        elif not self.carried:
             self.size = self.floor
         elif self.carried + 1 == self.lost:
             # Probe the smallest lost size again, in case the loss was random.
@@ -134,6 +142,7 @@ class PathMtuDiscovery:
         self._floor = floor
         self._answer_s = answer_s
         self._own_underlay_mtu = 0
+        self._tests_fragments = False
         self._peer_underlay_mtu: dict[
             HostId, int
         ] = {}  # the underlay MTU that each host publishes, alive or not
@@ -156,6 +165,12 @@ class PathMtuDiscovery:
         """Set this host's underlay MTU, and measure all paths again if it has changed."""
         if mtu != self._own_underlay_mtu:
             self._own_underlay_mtu = mtu
+            self.measure(now)
+
+    def test_fragments(self, wanted: bool, now: float) -> None:
+        """Start or stop testing fragments on the paths that are not narrow."""
+        if wanted != self._tests_fragments:
+            self._tests_fragments = wanted
             self.measure(now)
 
     def measure(self, now: float) -> None:
@@ -298,7 +313,10 @@ class PathMtuDiscovery:
             floor = self._floor(peer)
             if target >= floor:
                 hint = self.paths[peer].mtu if peer in self.paths else 0
-                self._rounds[peer] = _MeasurementRound(target, floor, hint, size=target, lost=target + 1)
+                split = min(target + 1, PACKET_MAX_BYTES) if self._tests_fragments else 0
+                self._rounds[peer] = _MeasurementRound(
+                    target, floor, hint, size=target, lost=target + 1, split_size=split
+                )
                 self._queue_probe(peer, self._rounds[peer], now)
 
     def _nonce(self) -> int:
@@ -321,18 +339,20 @@ class PathMtuDiscovery:
         self._end_spot_checks(peer)
         path = MeasuredPath(peer, result, found.target, not lost if found.fragmented else None)
         if found.fragmented:
-            self._begin_spot_checks(path, now)
+            self._begin_spot_checks(path, found.size, now)
         elif result != found.target:
             self._recheck_at[peer] = now + NARROW_AGAIN_S
         if result and self.paths.get(peer) != path:
             self.paths[peer] = path
             self._changed.append(peer)
 
-    def _begin_spot_checks(self, path: MeasuredPath, now: float) -> None:
-        self._spot_checks.append(Probe(path.peer, self._nonce(), path.mtu + 1))
+    def _begin_spot_checks(self, path: MeasuredPath, split_size: int, now: float) -> None:
+        if path.mtu < path.tried:
+            self._spot_checks.append(Probe(path.peer, self._nonce(), path.mtu + 1))
         if not path.fragments:
-            self._spot_checks.append(Probe(path.peer, self._nonce(), path.tried, fragmented=True))
-        self._spot_check_at = min(self._spot_check_at, now + NARROW_AGAIN_S)
+            self._spot_checks.append(Probe(path.peer, self._nonce(), split_size, fragmented=True))
+        if self._spot_checks:
+            self._spot_check_at = min(self._spot_check_at, now + NARROW_AGAIN_S)
 
     def _end_spot_checks(self, peer: HostId) -> None:
         self._spot_checks = deque(check for check in self._spot_checks if check.peer != peer)

@@ -16,7 +16,7 @@ from meshd.core.plan import names, tunnel
 from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, KernelObjects, NeighKey, Route
 from meshd.core.plan.service_devices import SERVICES_MAC, forwarding_source_mac
 from meshd.core.plan.view import View
-from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.state.networks.encrypted import excludes_host, is_encrypted
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId, Service, text_ip
 
 WHY_HOST_UNKNOWN = "host unknown yet: its record has not arrived, so its VXLAN address is not known"
@@ -175,7 +175,7 @@ def _fdb_target_for_host(part: DesiredNetworkState, view: View, host: HostId) ->
     """Return the FDB destination for a host's endpoints, or a string that explains why there is none.
 
     Returns None if they need no entries, because the host is this machine, has been failed for a long time,
-    or is out of a plain overlay's reach.
+    or is out of a plain overlay's reach, or if clear text would cross the internet.
     """
     facts = view.hosts.get(host)
     own_vtep = view.hosts[view.me].vtep
@@ -186,10 +186,13 @@ def _fdb_target_for_host(part: DesiredNetworkState, view: View, host: HostId) ->
     indirect = host in view.topology.indirect  # its address may then be a private one of another site
     if facts.vtep == own_vtep and not indirect:
         return None  # the host is this machine (under any id) or a clone of it, so frames would loop back
-    if is_encrypted(view.networks[part.id]):
+    network = view.networks[part.id]
+    if is_encrypted(network):
         return FdbTarget(dst=tunnel.address(view.cluster, host))
     if indirect:
         return None  # no repair can add these entries; relays/reachability.py reports the network
+    if excludes_host(network, facts) or excludes_host(network, view.hosts[view.me]):
+        return None  # networks/cleartext.py reports the network
     if len(facts.vtep) != len(own_vtep):
         return WHY_FAMILY
     return FdbTarget(dst=facts.vtep)

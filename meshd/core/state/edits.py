@@ -27,6 +27,9 @@ TIME_MAX_MS = 1 << 42  # in the year 2109. A clock beyond that must not use up t
 # Earlier versions of meshd fixed that layout, which has room only for whole seconds.
 ROUND = 1 << 32
 SECONDS_MAX = ROUND - 2**20
+# The "time" of the update that encrypts a network. No clock reaches it, so it outranks every concurrent
+# update, also on earlier releases, but not a removal. Later updates count on from it.
+ENCRYPTED_AT = SECONDS_MAX + 2**19
 
 # A service's ``Version.incarnation`` is the time of its creation, followed by this many random bits. They
 # keep two creations in the same millisecond apart.
@@ -54,6 +57,12 @@ def edit_version(before: Item | None, writer: bytes, now_ms: int) -> Version:
         counter = removals * ROUND + _next_edit_timestamp(updated, min(now_ms // 1000, SECONDS_MAX))
         return Version(incarnation, counter, writer)
     return Version(incarnation, _next_edit_timestamp(counter, now_ms), writer)
+
+
+def encryption_version(before: Item, writer: bytes) -> Version:
+    """Return the version of the update that encrypts a network."""
+    removals, updated = divmod(before.version.counter, ROUND)
+    return Version(before.version.incarnation, removals * ROUND + max(updated + 1, ENCRYPTED_AT), writer)
 
 
 def service_creation_version(before: Item | None, writer: bytes, now_ms: int, random: int) -> Version:
@@ -133,7 +142,8 @@ def _timestamp_version(kind: int, version: Version) -> Version:
     """Convert a version to (0, Unix time in ms, writer), so that the edits of different records compare."""
     incarnation, counter, writer = version
     if kind == Kind.NETWORK:
-        return Version(0, counter % ROUND * 1000, writer)
+        seconds = counter % ROUND
+        return Version(0, seconds * 1000 if seconds < ENCRYPTED_AT else 0, writer)
     if kind == Kind.SERVICE:
         return Version(0, max(incarnation >> TIE_BITS, counter % REMOVAL), writer)
     return Version(0, counter, writer)

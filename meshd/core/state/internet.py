@@ -5,6 +5,7 @@ import ipaddress
 from collections.abc import Iterable
 
 from meshd.model import HostFacts
+from meshd.model.fields import ADDRESSES_KEPT
 
 HOST_ADDRESSES_MAX = 64  # the most addresses that a host lists in its record (HostFacts.addresses)
 
@@ -19,12 +20,29 @@ _NOT_PUBLIC = (
 NOT_PUBLIC = tuple(map(ipaddress.ip_network, _NOT_PUBLIC))
 """Listed here because ``ipaddress.is_global`` differs between versions of Python, and hosts must agree."""
 
+_FOR_LABS = (
+    "192.0.2.0/24",
+    "198.51.100.0/24",
+    "203.0.113.0/24",
+    "198.18.0.0/15",
+    "2001:db8::/32",
+    "3fff::/20",
+)
+_LAB_PREFIXES = tuple(map(ipaddress.ip_network, _FOR_LABS))
+
 
 @functools.lru_cache(4096)
 def is_public(ip: bytes) -> bool:
     """Return whether a packed address can belong to a machine on the internet."""
     address = ipaddress.ip_address(ip)
     return not any(address in prefix for prefix in NOT_PUBLIC)
+
+
+@functools.lru_cache(ADDRESSES_KEPT)
+def is_on_internet(ip: bytes) -> bool:
+    """Return whether an address is public, and not reserved for documentation or benchmarks."""
+    address = ipaddress.ip_address(ip)
+    return is_public(ip) and not any(address in prefix for prefix in _LAB_PREFIXES)
 
 
 def public_host_addresses(hosts: Iterable[HostFacts]) -> frozenset[bytes]:

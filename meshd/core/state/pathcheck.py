@@ -91,6 +91,7 @@ def find_mtu_mismatches(
 
     The hosts in ``indirect`` are beyond NAT or a relay. Other MTUs are normal there, as on a DSL line, and
     only encrypted networks get that far. So such a path is reported only if it loses their large packets.
+    The same holds for a network that is ``oversized``, on a path that would fit it without encryption.
     """
     mine = hosts.get(me)
     if mine is None:
@@ -113,6 +114,12 @@ def find_mtu_mismatches(
             (direct_path_limit(each, mine.vtep, carried, fragments=host not in drop_fragments), each)
             for each in overlays
             if needs(each) > carried
+        ]
+        limits = [
+            (limit, each)
+            for limit, each in limits
+            if not (each.oversized and limit.fragments)
+            or required_underlay_mtu(each.mtu, mine.vtep, encrypted=False) > carried
         ]
         if host in indirect:
             limits = [each for each in limits if each[0].encrypted and each[0].refuses_oversized_packets]

@@ -4,6 +4,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from meshd.features.apply.lines import Place, format_key_path, key, quote_toml_string
 
+FALSE = object()  # stands for a ``false`` that differs from the key's absence, and so must be written
+
 
 class TomlWriter:
     """Collects TOML tables. They keep their order, except that [a.b.c] follows the other tables of [a.b]."""
@@ -39,6 +41,8 @@ def _key_value_assignments(values: Mapping[str, object]) -> list[str]:
 
 
 def _format_toml_value(value: object) -> str:
+    if value is FALSE:
+        return "false"
     if isinstance(value, dict):
         return (
             f"{{ {', '.join(f'{key(name)} = {_format_toml_value(each)}' for name, each in value.items())} }}"

@@ -307,6 +307,7 @@ class PathEvidence(msgspec.Struct, frozen=True):
     gossip_port: int = 7947
     vxlan_port: int = 4789
     wireguard_port: int = 0  # 0 unless the network is encrypted
+    oversized: bool = False  # the network's MTU leaves no room for WireGuard, whose packets are fragmented
     subnet: str = ""  # the source's subnet
     subnets: tuple[str, ...] = ()  # all subnets of the source's network
     gateway: str = ""  # the gateway of the source's subnet; "" on an internal network
@@ -430,7 +431,7 @@ class PathEvidence(msgspec.Struct, frozen=True):
 
     def ends_with_small_mtu(self) -> list[End]:
         """Between sites, return the ends whose WireGuard device is too small for the network's packets."""
-        ends = (self.source, self.target) if self.crosses_nat_or_relay else ()
+        ends = (self.source, self.target) if self.crosses_nat_or_relay and not self.oversized else ()
         needed = self.mtu + VXLAN_OVERHEAD_V6
         return [end for end in ends if 0 < self.survey(end).device("tunnel").mtu < needed]
 

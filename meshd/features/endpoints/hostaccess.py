@@ -38,7 +38,7 @@ from meshd.features.endpoints.records import (
     new_endpoint_record,
     next_record_version,
 )
-from meshd.features.networks import encryption, networks
+from meshd.features.networks import cleartext, encryption, networks
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -62,6 +62,7 @@ async def reconcile_endpoint(ctx: EndpointContext, network: Item) -> None:
             if others:
                 await _create_host_endpoint(ctx, network)
             elif permanent and not _may_be_adopted(cluster, ctx.adoption, network.id):
+                cleartext.check_host_allowed(cluster, networks.settings_from_record(network))
                 await encryption.require_wireguard_support(cluster, networks.settings_from_record(network))
                 await _create_host_endpoint(ctx, network)
         elif mine is not None and not others and not permanent:

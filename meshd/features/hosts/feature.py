@@ -240,6 +240,7 @@ class HostsFeature(Feature):
         yield Hooks(
             on_record={
                 Kind.ENDPOINT: self.narrow_paths.endpoint_changed,
+                Kind.NETWORK: self.narrow_paths.network_changed,
                 Kind.SERVICE: self.narrow_paths.service_changed,
             },
             on_event={

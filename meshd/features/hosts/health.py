@@ -16,7 +16,7 @@ from meshd.core.swim.members import Member, State
 from meshd.errors import KernelError
 from meshd.features.hosts.address_checks import tcp_only_alarms
 from meshd.features.hosts.mtuwatch import MISMATCH, MtuWatch
-from meshd.features.networks import encryption
+from meshd.features.networks import cleartext, encryption
 from meshd.model import WITHOUT_DOCKER, Crash, Crashes, HostId, Kind
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
@@ -37,6 +37,7 @@ def collect_alarms(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
     """Return the active alarms, plus problems that are not stored as alarms but computed on each call."""
     found = [*cluster.alarms.active(), *map(MISMATCH, mtu_watch.lines())]
     found += encryption.health(cluster)
+    found += cleartext.health(cluster)
     if cluster.forwarding is not None:
         here = [cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks]
         found += forwarding_alarms(

@@ -8,6 +8,9 @@ A tunnel gets an MTU of its own (plan/narrowroutes.py) in two cases:
 
 A path through a relay also limits the senders, because each packet is wrapped twice.
 
+To an encrypted network that is ``oversized``, every path is narrow. Its largest packets do not fit the
+WireGuard device either, so the route to each peer gets a larger MTU, and WireGuard's packet is fragmented.
+
 The firewall reports such ICMP errors at once. If the peer itself has sent the error, the packet has crossed
 the whole path, so the measurement still holds. After a router's error, the path is measured first.
 """
@@ -19,6 +22,7 @@ from contextlib import closing
 import structlog
 import trio
 
+from meshd.config import VXLAN_OVERHEAD_V6
 from meshd.core.node import PathMtuChanged, TopologyChanged
 from meshd.core.plan import clamp, names, tunnel
 from meshd.core.plan.kerneloptions import MISSING, MissingOptionError
@@ -54,6 +58,7 @@ class PathMtuAdjuster:
         self.ruleset = self._limits.ruleset
         self.routes = PathMtuRoutes(cluster.settings.vxlan.port)
         self._wake = trio.Event()
+        self._next_round_done = trio.Event()
         self._turns: deque[HostId] = deque()  # the peers whose learned path MTU is read next
         self._learned: dict[HostId, int] = {}  # the kernel's path MTUs that are too small for a network
         # The peers that ICMP errors were about since the last round. The value is true if the peer sent one.
@@ -98,6 +103,16 @@ class PathMtuAdjuster:
         if endpoint is not None and endpoint.host == self._cluster.me and endpoint.network not in self._used:
             self._wake.set()
 
+    def network_changed(self, update: RecordUpdate) -> None:
+        """Start a round now if a network in use has changed, because it may have been encrypted."""
+        if update.key.id in self._used:
+            self._wake.set()
+
+    async def settled(self) -> None:
+        """Start a round now, and wait for its end."""
+        self._wake.set()
+        await self._next_round_done.wait()
+
     def service_changed(self, update: RecordUpdate) -> None:
         """Start a round now if a published service may bring a network into use."""
         service = update.body
@@ -109,6 +124,8 @@ class PathMtuAdjuster:
         inherited = False
         while not self._ended:
             self._wake = trio.Event()
+            done = self._next_round_done
+            self._next_round_done = trio.Event()
             try:
                 if not inherited:
                     await self._adopt_existing_mtus()
@@ -119,6 +136,7 @@ class PathMtuAdjuster:
                 self._cluster.alarms.report(error.alarm)
             except KernelError as error:
                 log.warning("tunnel MTU not adjusted", error=error.what, seldom=True)
+            done.set()
             earliest = trio.current_time() + PAUSE_S
             with trio.move_on_at(wakeups.aligned_deadline_after(self._round_interval_s())):
                 await self._wake.wait()
@@ -186,7 +204,11 @@ class PathMtuAdjuster:
         }
         if self._mtus:
             inside = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.limited)
-            self._whole_only = {host for host in self._mtus if tunnel.address(cluster.mark, host) in inside}
+            self._whole_only = {
+                host
+                for host, mtu in self._mtus.items()
+                if inside.get(tunnel.address(cluster.mark, host), mtu) < mtu
+            }
 
     async def look(self) -> None:
         """Decide each tunnel's MTU, and update the kernel. Raises KernelError."""
@@ -202,6 +224,9 @@ class PathMtuAdjuster:
         paths = cluster.node.paths
         if self._ended:
             return
+        oversized = {id_ for id_ in needs if cluster.networks[id_].oversized}
+        cluster.node.test_fragments(bool(oversized), cluster.clock.now())
+        cluster.gossip.pump()
         mtus = {host: mtu for host, mtu in self._mtus.items() if needs and host not in paths}
         for host, path in paths.items():
             holds = reported.get(host) or host in self._mtus or not cluster.node.measuring(host)
@@ -220,7 +245,8 @@ class PathMtuAdjuster:
             if mtu < size
         } | self._relayed_path_limits(needs)
         # WireGuard fragments only the packets that fit its device, whose MTU follows this host's interface.
-        if any(limit.encrypted and needs[id_] > mine.underlay_mtu for (_, id_), limit in limits.items()):
+        too_large = {id_ for id_ in needs.keys() - oversized if needs[id_] > mine.underlay_mtu}
+        if any(limit.encrypted and id_ in too_large for (_, id_), limit in limits.items()):
             limits |= {key: each._replace(fragments=False) for key, each in limits.items() if each.encrypted}
         self._limits.replace(limits)
         await self._write_routes_and_filters(mine.vtep, mine.tunnel_port)
@@ -292,9 +318,11 @@ class PathMtuAdjuster:
         ]
         routes = self._limits.routes()
         wireguard = names.tunnel(cluster.me)
+        in_tunnel = self._raised_mtus_in_tunnel()
         for host in (host for host, limit in limited if limit.encrypted and host in self._mtus):
-            route = Route(wireguard, tunnel.address(cluster.mark, host), b"", table=tunnel.LOCAL_TABLE)
-            routes[route] = max_tunnel_packet_size(self._mtus[host], own)
+            in_tunnel[host] = max_tunnel_packet_size(self._mtus[host], own)
+        for host, mtu in in_tunnel.items():
+            routes[Route(wireguard, tunnel.address(cluster.mark, host), b"", table=tunnel.LOCAL_TABLE)] = mtu
         # A host's entry MAC is the same on all networks, so frames of any network in use may get the mark.
         filtered = {*self._used} if limited else set()
         known = [*cluster.networks]
@@ -311,6 +339,15 @@ class PathMtuAdjuster:
         await in_kernel_thread(kernel.second_pass, filtered, known)
         self._programmed = bool(mtus)
         self._filtered = filtered
+
+    def _raised_mtus_in_tunnel(self) -> dict[HostId, int]:
+        """Return the MTU that lets the oversized networks' packets enter WireGuard, for each peer."""
+        found: dict[HostId, int] = {}
+        for (host, id_), limit in self._limits.limits.items():
+            network = self._cluster.networks[id_]
+            if network.oversized and limit.fragments:
+                found[host] = max(found.get(host, 0), network.mtu + VXLAN_OVERHEAD_V6)
+        return found
 
     async def missing(self) -> list[Finding]:
         """List the tc filters that have been deleted since the last round. Raises KernelError."""

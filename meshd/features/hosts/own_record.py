@@ -41,9 +41,10 @@ class OwnRecordPublisher:
         draining = cluster.draining if draining is None else draining
         former = cluster.hosts.get(cluster.me)
         rest = former.rest if former is not None else ()
+        avoids_clear_text = any(each and each.avoids_clear_text for each in (facts, self.facts, former))
         self.facts = msgspec.structs.replace(
             facts, floor=floor, draining=draining, operator=cluster.operator,
-            former_operators=cluster.former_operators, rest=rest,
+            former_operators=cluster.former_operators, avoids_clear_text=avoids_clear_text, rest=rest,
         )  # fmt: skip
         if held is not None and held.body == self.facts and held.version.writer == cluster.me:
             return

@@ -110,8 +110,8 @@ def find_initial_underlay(
         return Underlay(address, facts.nic, facts.underlay_mtu, facts.routes, up=False, lost=want.lost)
 
 
-def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
-    """Build this host's record from its settings and its underlay."""
+def host_facts(cluster: Cluster, underlay: Underlay, *, is_new: bool = False) -> HostFacts:
+    """Build this host's record from its settings and its underlay. ``is_new`` marks its first start."""
     pools = cluster.settings.pools
     drawn_from = [*map(ip_network, (*pools.v4, *pools.v6)), cluster_ula_prefix(cluster.secret)]
     vtep = advertised_address(cluster.settings, Address(underlay.address, 0)).packed
@@ -131,6 +131,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
         addresses=tuple(public)[:HOST_ADDRESSES_MAX],
         nic_addresses=tuple(on_nics)[:HOST_ADDRESSES_MAX],
         lost_address=underlay.lost,
+        avoids_clear_text=is_new,
     )
 
 

@@ -13,6 +13,7 @@ from meshd.core.plan import recovered
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.claims import NetworkResourceIndex
+from meshd.core.state.networks.encap import is_too_large_for_wireguard
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest, plan_network
 from meshd.core.state.networks.subnets import parse_subnets
@@ -45,6 +46,10 @@ async def adopt_networks(
     if len(plain) == 1 and cluster.networks.named(networks.DEFAULT_BRIDGE) is None:
         new[plain[0]] = msgspec.structs.replace(new[plain[0]], name=networks.DEFAULT_BRIDGE)
     for id_, network in new.items():
+        if encrypted.is_encrypted(network) and is_too_large_for_wireguard(
+            network.mtu, cluster.hosts.values()
+        ):
+            network = msgspec.structs.replace(network, oversized=True)
         await cluster.writer.commit(networks.record_and_initial_grants(cluster, id_, network))
         log.warning(
             "network adopted from the kernel's state: no record of it was found",
@@ -127,6 +132,8 @@ def lost_fields_from_request(cluster: Cluster, item: Item, request: NetworkReque
         "name": planned.name, "labels": there.labels | planned.labels, "ip_range": planned.ip_range,
         "exclude": planned.exclude, "options": there.options | options,
     }  # fmt: skip
+    if planned.clear_text == encrypted.CHOSEN:
+        told["clear_text"] = encrypted.CHOSEN
     named = msgspec.structs.replace(there, **told)
     differing = differences(named, request)
     if differing:

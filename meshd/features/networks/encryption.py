@@ -7,7 +7,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names, tunnel
 from meshd.core.plan.changes.ops import SetFirewall
-from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.state.networks.encrypted import is_encrypted, update_command
 from meshd.errors import KernelError, Unavailable
 from meshd.model import Network, NetworkId, text_first, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -18,13 +18,23 @@ from meshd.system.kernel.wireguard.tunnel import GET_WIREGUARD
 _DISCARD_PORT = 9
 
 
-async def require_wireguard_support(cluster: Cluster, network: Network) -> None:
-    """Refuse an encrypted network on a host without WireGuard. Raises Unavailable, KernelError."""
-    if is_encrypted(network) and not await cluster.reconciler.in_kernel_thread(
-        cluster.wireguard.kind, names.tunnel(cluster.me)
-    ):
-        what = f"host {cluster.host_name(cluster.me)} cannot join encrypted network {network.name}"
-        raise Unavailable(f"{what}: it has no WireGuard; nothing was changed", GET_WIREGUARD)
+async def has_wireguard(cluster: Cluster) -> bool:
+    """Return whether this host has the kernel's WireGuard or wireguard-go. Raises KernelError."""
+    return bool(await cluster.reconciler.in_kernel_thread(cluster.wireguard.kind, names.tunnel(cluster.me)))
+
+
+async def require_wireguard_support(cluster: Cluster, network: Network, reason: str = "") -> None:
+    """Refuse an encrypted network on a host without WireGuard. Raises Unavailable, KernelError.
+
+    ``reason`` says why a new network is encrypted by default.
+    """
+    if is_encrypted(network) and not await has_wireguard(cluster):
+        host = cluster.host_name(cluster.me)
+        what = f"host {host} cannot join encrypted network {network.name}: it has no WireGuard"
+        if reason:
+            what = f"network {network.name} must be encrypted, because {reason}, but {host} has no WireGuard"
+        hint = f"{GET_WIREGUARD}; for clear text, create the network with --no-encrypted (encrypted=no)"
+        raise Unavailable(f"{what}; nothing was changed", hint)
 
 
 def plain_overlay_warnings(cluster: Cluster, id_: NetworkId, network: Network) -> tuple[str, ...]:
@@ -42,7 +52,7 @@ def plain_overlay_warnings(cluster: Cluster, id_: NetworkId, network: Network) -
     why = "this host is behind NAT, and only" if at_home else "only"
     warning = (
         f"network {network.name} does not reach {cluster.host_names(apart)} from this host: {why} encrypted "
-        "networks cross NAT and relays; to reach all hosts, use a network created with --encrypted"
+        f"networks cross NAT and relays; to reach all hosts, run: {update_command(network)}"
     )
     return (warning,)
 

@@ -9,13 +9,15 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 import trio
 
 from meshd.alarms import AlarmKind
-from meshd.core.state.networks.matching import differences
+from meshd.core.state.networks import encrypted
+from meshd.core.state.networks.matching import differences, encryption_hint
 from meshd.core.state.networks.pools import PoolExhausted
 from meshd.core.state.networks.request import BUILTIN_NAMES, KIND_OF_DRIVER, NetworkRequest
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.features.networks import networks
 from meshd.features.networks.adopted import restore_name
 from meshd.features.networks.removal import remove_network
+from meshd.features.networks.update import accept_clear_text
 from meshd.model import Item, Kind, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
@@ -62,11 +64,16 @@ async def ensure_network(
         ):
             there = first
             new = False
-    differing = {} if new else differences(networks.settings_from_record(there), request)
+    network = networks.settings_from_record(there)
+    differing = {} if new else differences(network, request)
     if differing:
         listed = "; ".join(differing.values())
         what = f"network {request.name} already exists with different settings: {listed}; nothing was changed"
-        raise Conflict(what, f"choose another name, or use the existing network: id {there.id.hex()}")
+        hint = f"choose another name, or use the existing network: id {there.id.hex()}"
+        raise Conflict(what, encryption_hint(network, request) or hint)
+    if request.options.get(encrypted.OPTION) == "no" and encrypted.is_plain_by_default(network):
+        await accept_clear_text(cluster, there)
+        there = networks.get_live_network(cluster, there.id)
     return there, new
 
 

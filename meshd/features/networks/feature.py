@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import ClassVar
 
+from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change
 from meshd.features.apply.section import ManifestRunState, Section
 from meshd.features.base import EditableRecordKind, Feature
@@ -13,6 +14,7 @@ from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.overlaps import OverlapWatch
 from meshd.features.networks.removal import finish_removals, keep_if_in_use
 from meshd.features.networks.routes import ROUTES
+from meshd.features.networks.update import Encrypter
 from meshd.messages import BlockAnswer, Held
 from meshd.model import Kind, Network
 from meshd.system.agent import clusterlock
@@ -24,7 +26,8 @@ from meshd.system.process.ondemand import on_demand
 
 def _editable_settings(network: Network) -> dict[str, object] | None:
     labels = {f"label {key}": value for key, value in network.labels.items()}
-    return None if network.removing else {"name": network.name, **labels}
+    settings = {"name": network.name, "encrypted": is_encrypted(network), **labels}
+    return None if network.removing else settings
 
 
 class NetworksFeature(Feature):
@@ -35,17 +38,20 @@ class NetworksFeature(Feature):
         Kind.NETWORK: EditableRecordKind(lambda _, name: f"network {name}", _editable_settings)
     }
 
-    def __init__(self, cluster: Cluster, grant_requests: GrantRequests, cluster_lock: ClusterLock) -> None:
+    def __init__(
+        self, cluster: Cluster, grant_requests: GrantRequests, cluster_lock: ClusterLock, encrypter: Encrypter
+    ) -> None:
         self.cluster = cluster
         self.grant_requests = grant_requests
         self.cluster_lock = cluster_lock
+        self.encrypter = encrypter
 
     @on_demand
     async def manifest(self, run: ManifestRunState) -> Section:
         """Return the section for networks in `apply` and `export`."""
         from meshd.features.networks.manifest import NetworkSection
 
-        return NetworkSection(run, self.cluster, self.grant_requests, self.cluster_lock)
+        return NetworkSection(run, self.cluster, self.grant_requests, self.cluster_lock, self.encrypter)
 
     def hooks(self) -> Iterator[Hooks]:
         """Complete removals, and report conflicts between networks."""

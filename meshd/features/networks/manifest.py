@@ -9,21 +9,28 @@ import msgspec
 from meshd import config
 from meshd.core.plan import recovered
 from meshd.core.state.addresses.layout import parse_address
+from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.added_subnets import plan_addition
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.lan import LAN_DRIVERS, mode_of, parent_of, user_options
-from meshd.core.state.networks.matching import differences
+from meshd.core.state.networks.matching import differences, encryption_hint
 from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, check_added_subnets, check_labels
 from meshd.core.state.networks.subnets import choose_gateways, parse_prefix, parse_subnets
 from meshd.errors import Conflict
-from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.output import FALSE, TomlWriter
 from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
-from meshd.features.networks import adopted, networks, removal
+from meshd.features.networks import adopted, cleartext, networks, removal
 from meshd.features.networks.defaults import creation_warnings
 from meshd.features.networks.ensure import create_under_lock
 from meshd.features.networks.grant_requests import GrantRequests
-from meshd.features.networks.update import NetworkUpdate, reachable_subnet_adder, update_network
+from meshd.features.networks.update import (
+    Encrypter,
+    NetworkUpdate,
+    reachable_subnet_adder,
+    update_encryption,
+    update_network,
+)
 from meshd.model import Endpoint, EndpointId, Network, NetworkId, Subnet, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
@@ -62,12 +69,18 @@ class NetworkSection(Section):
     keys = ("network",)
 
     def __init__(
-        self, run: ManifestRunState, cluster: Cluster, grants: GrantRequests, cluster_lock: ClusterLock
+        self,
+        run: ManifestRunState,
+        cluster: Cluster,
+        grants: GrantRequests,
+        cluster_lock: ClusterLock,
+        encrypter: Encrypter,
     ) -> None:
         self._run = run
         self._cluster = cluster
         self._grants = grants
         self._cluster_lock = cluster_lock
+        self._encrypter = encrypter
         self._wanted: dict[str, NetworkRequest] = {}
         self.targets: dict[str, NetworkTarget] = {}  # all networks by name; ``compare`` adds the new ones
 
@@ -129,6 +142,8 @@ class NetworkSection(Section):
     def _report(self, name: str, target: NetworkTarget) -> None:
         if target.new:
             detail = " ".join((target.network.driver, *self._wanted[name].subnets))
+            if reason := cleartext.reason_to_encrypt(self._cluster, self._wanted[name]):
+                detail += f", encrypted because {reason}"
             self._run.report("add", "network", name, detail, group=name)
         if target.restore:
             self._run.report(
@@ -138,6 +153,8 @@ class NetworkSection(Section):
             words = [f"add subnet {subnet}" for subnet in update.add_subnets]
             words += (f"label {key}={value}" for key, value in update.labels.items())
             words += (f"remove label {key}" for key in update.remove_labels)
+            if update.encrypted is not None:
+                words.append("encrypt" if update.encrypted else "accept clear text")
             self._run.report("change", "network", name, "; ".join(words), group=name)
 
     async def check(self, source: SourceFile) -> None:
@@ -146,6 +163,9 @@ class NetworkSection(Section):
                 with source.at():
                     _check_no_endpoints(self._cluster, target)
                 self._run.report("remove", "network", name, group=name)  # listed after its contents
+            elif any(update.encrypted for update in target.updates):
+                with source.at("network", name, "encrypted"):
+                    await self._encrypter.check(target.id)
 
     def steps(self) -> Steps:
         return {ApplyStage.REMOVE: self._remove, ApplyStage.WRITE: self._write}
@@ -163,10 +183,16 @@ class NetworkSection(Section):
                 request = msgspec.structs.replace(self._wanted[name], subnets=subnets)
                 await create_under_lock(self._cluster, self._cluster_lock, request, target.id)
                 self._run.warnings += await creation_warnings(self._cluster, target.network, request)
+                self._run.warnings += cleartext.creation_warnings(self._cluster, target.network, request)
             if target.restore:
                 await adopted.restore_name(self._cluster, self._wanted[name])
             for update in target.updates:
-                await update_network(self._cluster, self._grants, target.id.hex(), update)
+                if update.encrypted is None:
+                    await update_network(self._cluster, self._grants, target.id.hex(), update)
+                else:
+                    self._run.warnings += await update_encryption(
+                        self._cluster, self._encrypter, target.id.hex(), update
+                    )
 
     def networks_to_export(self) -> dict[str, NetworkTarget]:
         """Return the networks that an export has, sorted by name."""
@@ -183,6 +209,8 @@ class NetworkSection(Section):
 
 
 def _parse_network_table(name: str, table: TomlTable) -> NetworkRequest:
+    off = {key: "no" for key in SWITCHES if key in table.values}
+    on = {key: "yes" for key in SWITCHES if table.read_bool(key)}
     return NetworkRequest(
         name=name,
         driver=table.text("driver", "bridge" if name == "bridge" else "overlay"),
@@ -194,7 +222,7 @@ def _parse_network_table(name: str, table: TomlTable) -> NetworkRequest:
         internal=table.read_bool("internal"),
         mtu=table.number("mtu", 65535),
         vni=table.number("vni", config.VNI_MAX),
-        options=table.pairs("options") | {key: "yes" for key in SWITCHES if table.read_bool(key)},
+        options=off | table.pairs("options") | on,
         labels=table.pairs("labels"),
         host_access=table.read_bool("host_access"),
         broadcast=table.read_bool("broadcast"),
@@ -218,6 +246,7 @@ def _exported_settings(network: Network) -> dict[str, object]:
         "host_access": network.host_access,
         "broadcast": network.broadcast,
         **{switch: options.pop(switch, None) is not None for switch in SWITCHES},
+        **({encrypted.OPTION: FALSE} if network.clear_text == encrypted.CHOSEN else {}),
         "mtu": network.mtu,
         "vni": network.vni,
         "parent": on_lan and parent_of(network),
@@ -244,14 +273,20 @@ def _needed_updates(network: Network, request: NetworkRequest, *, prune: bool) -
     # copy of the network in which every subnet, including those to be added now, looks like an original one.
     subnets = [*network.subnets, *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
     initial = tuple(Subnet(subnet.cidr, subnet.gateway) for subnet in subnets)
-    if differing := differences(
-        msgspec.structs.replace(network, subnets=initial, labels=request.labels), request
-    ):
+    updated = msgspec.structs.replace(network, subnets=initial, labels=request.labels)
+    updates = []
+    choice = request.options.get(encrypted.OPTION) if network.driver == "overlay" else None
+    if choice == "yes" and (network.clear_text == encrypted.ENDING or not encrypted.is_encrypted(network)):
+        updated = encrypted.with_encryption(updated)
+        updates.append(NetworkUpdate(encrypted=True))
+    elif choice == "no" and encrypted.is_plain_by_default(network):
+        updates.append(NetworkUpdate(encrypted=False))
+    if differing := differences(updated, request):
         raise Conflict(
             f"network {network.name} exists with other settings: {'; '.join(differing.values())}",
-            "only labels and added subnets can change: copy the settings from meshctl export",
+            encryption_hint(updated, request)
+            or "only encryption, labels and added subnets can change: copy the settings from meshctl export",
         )
-    updates = []
     while added:  # an update takes one subnet of each family
         some = [*{prefix.version: prefix for prefix in reversed(added)}.values()]
         given = tuple(str(chosen[prefix]) for prefix in some if chosen[prefix] in gateways.values())

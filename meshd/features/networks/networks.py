@@ -1,6 +1,7 @@
 """Finds and creates networks. state/networks/request.py builds the record of a new one."""
 
 import msgspec
+import structlog
 
 from meshd.core.plan import desired, recovered
 from meshd.core.plan.host.parents import unsupported_device_error
@@ -16,11 +17,13 @@ from meshd.core.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
 from meshd.core.state.networks.request import ID, KIND_OF_DRIVER, NetworkRequest, plan_network, why_unusable
 from meshd.core.swim.members import State
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.features.networks import defaults, encryption, overlaps, vxlans
+from meshd.features.networks import cleartext, defaults, encryption, overlaps, vxlans
 from meshd.model import ID_BYTES, HostId, Item, Kind, Network, NetworkId, Version, text_first, text_id
 from meshd.system.agent.alarms import ActiveAlarms
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
+
+log = structlog.get_logger()
 
 KINDS = (Kind.NETWORK, Kind.LOCAL_NETWORK)
 DEFAULT_BRIDGE = "bridge"
@@ -151,11 +154,12 @@ def mtu(cluster: Cluster, network: Item) -> int:
 def check_takes_endpoints(cluster: Cluster, facts: Network, *, despite_drain: bool = False) -> None:
     """Raise an error if a network cannot take a new endpoint on this host.
 
-    Raises Conflict if the network is being removed. Raises Unavailable if this host is draining, or has
-    stopped allocating addresses.
+    Raises Conflict if the network is being removed, or would send clear text from a public address. Raises
+    Unavailable if this host is draining, or has stopped allocating addresses.
     """
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
+    cleartext.check_host_allowed(cluster, facts)
     check_allocation_enabled(cluster.alarms)
     if cluster.draining and not despite_drain:
         raise Unavailable("this host is draining and takes no new endpoints", "meshctl undrain")
@@ -207,6 +211,8 @@ async def create_network(
         network = await settings_from_request(cluster, request, network_id, cluster.claims, builtin=builtin)
         item, *grants = record_and_initial_grants(cluster, network_id, network)
         await cluster.writer.commit([item, *grants])
+    for warning in cleartext.creation_warnings(cluster, network, request):
+        log.info(warning)  # Docker and podman cannot show it
     if is_host_local(item) and not builtin:  # built-in networks are created before the reconciler runs
         await cluster.reconciler.settled()
     return item
@@ -229,8 +235,11 @@ async def settings_from_request(
     if not builtin:
         check_allocation_enabled(cluster.alarms, "no network can be created")
     vnis: dict[int, str] = {}
+    reason = cleartext.reason_to_encrypt(cluster, request)
     if request.driver == "overlay":
-        vnis = await vxlans.foreign_vnis(cluster, encrypted=OPTION in request.options)
+        vnis = await vxlans.foreign_vnis(
+            cluster, encrypted=bool(reason) or request.options.get(OPTION) == "yes"
+        )
     routers: list[Ip] = []
     if request.driver in LAN_DRIVERS:
         kernel = cluster.reconciler.in_kernel_thread
@@ -249,9 +258,9 @@ async def settings_from_request(
     network = plan_network(
         request, network_id, creator=cluster.me, created_ms=cluster.clock.wall_ms(), networks=claims,
         hosts=hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
-        vnis=vnis, routers=routers,
+        vnis=vnis, routers=routers, encrypt_by_default=bool(reason),
     )  # fmt: skip
-    await encryption.require_wireguard_support(cluster, network)
+    await encryption.require_wireguard_support(cluster, network, reason)
     return network
 
 

@@ -4,7 +4,7 @@ import msgspec
 
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.networks import defaults, networks, update, views
+from meshd.features.networks import cleartext, defaults, networks, update, views
 from meshd.features.networks.ensure import ensure_network
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.views import NetworkDetail, NetworkShape
@@ -34,8 +34,10 @@ async def _create_network(
     item, new = await ensure_network(cluster, cluster_lock, body)
     detail = views.network_detail(cluster, item)
     network = networks.settings_from_record(item)
-    if new and (warnings := await defaults.creation_warnings(cluster, network, body)):
-        detail = msgspec.structs.replace(detail, warnings=warnings)
+    if new:
+        warnings = await defaults.creation_warnings(cluster, network, body)
+        warnings += cleartext.creation_warnings(cluster, network, body)
+        detail = msgspec.structs.replace(detail, warnings=warnings or msgspec.UNSET)
     return CreateResult(detail, new)
 
 
@@ -52,9 +54,17 @@ async def _compare_network(cluster: Cluster, call: RequestContext, body: Network
 
 
 async def _update_network(
-    cluster: Cluster, grant_requests: GrantRequests, call: RequestContext, body: update.NetworkUpdate
+    cluster: Cluster,
+    grant_requests: GrantRequests,
+    encrypter: update.Encrypter,
+    call: RequestContext,
+    body: update.NetworkUpdate,
 ) -> NetworkDetail:
-    """Add subnets to a network, or change its labels."""
+    """Encrypt a network, add subnets to it, or change its labels."""
+    if body.encrypted is not None:
+        warnings = await update.update_encryption(cluster, encrypter, call.path_value, body)
+        detail = views.network_detail_by_name(cluster, call.path_value)
+        return msgspec.structs.replace(detail, warnings=warnings or msgspec.UNSET)
     return views.network_detail(
         cluster, await update.update_network(cluster, grant_requests, call.path_value, body)
     )

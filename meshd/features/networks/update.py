@@ -1,10 +1,12 @@
-"""Changes a network's labels, and adds subnets to it.
+"""Changes a network's labels, adds subnets to it, and records the user's choice of clear text.
 
 Any host can change labels. Subnets are added only by the network's creator, or by its successor if the
 creator was forgotten (state/networks/added_subnets.py explains why). Other hosts send that host a request. An
 update succeeds or fails as a whole, with one exception: after a disk error, the subnets may have been added
 without the labels.
 """
+
+from typing import Protocol
 
 import msgspec
 
@@ -14,6 +16,7 @@ from meshd.core.state.addresses.blocks import distribute_initial_blocks
 from meshd.core.state.addresses.grants import GrantId, grant_to_record
 from meshd.core.state.addresses.layout import AddressLayout, Prefix, parse_address
 from meshd.core.state.addresses.successors import successor_of_forgotten
+from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.added_subnets import added_index_count, plan_addition, with_added_subnets
 from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.core.state.networks.request import check_added_subnets, check_labels
@@ -22,18 +25,75 @@ from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.networks import defaults, networks, peer_waits
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import SubnetAsk
-from meshd.model import Grant, HostId, Item, Kind, Network, Subnet
+from meshd.model import Grant, HostId, Item, Kind, Network, NetworkId, Subnet
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
 
 class NetworkUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of PATCH /v1/networks/NAME. ``labels`` are added, replacing labels with the same key."""
+    """The body of PATCH /v1/networks/NAME. ``labels`` are added, replacing labels with the same key.
+
+    ``encrypted`` encrypts an overlay for good or, if false, accepts clear text on it. It must be the only
+    change in a request.
+    """
 
     add_subnets: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
     labels: dict[str, str] = {}
     remove_labels: tuple[str, ...] = ()
+    encrypted: bool | None = None
+
+
+class Encrypter(Protocol):
+    """Encrypts overlays that are in use (features/encryption)."""
+
+    async def check(self, network: NetworkId) -> None:
+        """Raise Unavailable unless all hosts that use a network could encrypt it."""
+
+    async def encrypt(self, network: NetworkId) -> list[str]:
+        """Encrypt a network, wait until no host sends clear text, and return warnings."""
+
+
+async def update_encryption(
+    cluster: Cluster, encrypter: Encrypter, name_or_id: str, wanted: NetworkUpdate
+) -> list[str]:
+    """Encrypt a network, or accept clear text on it. Return warnings.
+
+    Raises BadRequest, NotFound, Conflict, Unavailable.
+    """
+    if wanted != NetworkUpdate(encrypted=wanted.encrypted):
+        what = "encryption cannot be changed together with subnets or labels; nothing was changed"
+        raise BadRequest(what, "make the other changes separately")
+    item = None if name_or_id in networks.UNMANAGED else networks.find_by_name_or_id(cluster, name_or_id)
+    if item is None or networks.settings_from_record(item).driver != "overlay":
+        what = f"network {name_or_id} is not an overlay; nothing was changed"
+        raise BadRequest(what, "meshd encrypts only the traffic that overlays carry between hosts")
+    if networks.settings_from_record(item).removing:
+        raise Conflict(f"network {name_or_id} is being removed", "choose another network")
+    if wanted.encrypted:
+        return await encrypter.encrypt(item.id)
+    await accept_clear_text(cluster, item)
+    return []
+
+
+async def write_encrypted_record(cluster: Cluster, network: NetworkId) -> None:
+    """Turn on encryption in a network's record, unless it has it. Raises Unavailable on a disk error."""
+    now = cluster.store.get(Kind.NETWORK, network)
+    if now is not None and isinstance(now.body, Network) and not encrypted.is_encrypted(now.body):
+        version = edits.encryption_version(now, cluster.me)
+        updated = Item(now.kind, now.id, version, encrypted.with_encryption(now.body))
+        await cluster.writer.commit([edits.with_version_history(now, updated)])
+
+
+async def accept_clear_text(cluster: Cluster, item: Item) -> None:
+    """Record that the user has chosen clear text for an overlay. Raises Conflict, Unavailable."""
+    async with cluster.locks.network_create_lock:
+        network = networks.settings_from_record(networks.get_live_network(cluster, item.id))
+        if encrypted.is_encrypted(network):
+            what = f"network {network.name} is encrypted, which cannot be undone; nothing was changed"
+            raise Conflict(what, "for clear text, create another network with --no-encrypted")
+        if network.clear_text != encrypted.CHOSEN:
+            await cluster.writer.commit([build_updated_record(cluster, item, clear_text=encrypted.CHOSEN)])
 
 
 async def update_network(
@@ -45,7 +105,9 @@ async def update_network(
     successors were forgotten) or Unavailable (the creator is unreachable, or a disk error).
     """
     if wanted == NetworkUpdate():
-        raise BadRequest("nothing to change", "specify a subnet to add, or labels to set or remove")
+        raise BadRequest(
+            "nothing to change", "specify encryption, a subnet to add, or labels to set or remove"
+        )
     if wanted.gateways and not wanted.add_subnets:
         hint = "a subnet's gateway is chosen when the subnet is added"
         raise BadRequest("a gateway was given without a subnet", hint)

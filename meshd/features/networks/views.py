@@ -3,6 +3,7 @@
 import msgspec
 from msgspec.structs import asdict
 
+from meshd.core.state.networks import encrypted
 from meshd.features.networks import networks
 from meshd.model import Item, text_id
 from meshd.system.agent.cluster import Cluster
@@ -43,8 +44,11 @@ class NetworkDetail(NetworkShape, frozen=True):
     """A network, as shown by ``meshctl network inspect``.
 
     ``created`` is in Unix seconds. ``heirs`` lists the hosts that inherit a forgotten host's addresses if all
-    earlier owners of those addresses are forgotten too. ``warnings`` is present only in the response that
-    creates a network, and only if its settings may not work on this host.
+    earlier owners of those addresses are forgotten too. ``warnings`` is present only in a response that
+    creates or encrypts a network, and only if there are any.
+
+    ``clear_text`` says why an overlay is not encrypted: "chosen" by the user, or "default". It is "ending"
+    until all hosts have confirmed a later encryption, and otherwise empty.
     """
 
     creator: str = ""
@@ -57,6 +61,7 @@ class NetworkDetail(NetworkShape, frozen=True):
     host_access: bool = False
     broadcast: bool = False
     heirs: list[str] = []
+    clear_text: str = ""
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -94,6 +99,7 @@ def network_detail(cluster: Cluster, item: Item) -> NetworkDetail:
         host_access=body.host_access,
         broadcast=body.broadcast,
         heirs=[cluster.host_name(host) for host in cluster.grants.successors(item.id) if host not in gone],
+        clear_text=encrypted.BY_DEFAULT if encrypted.is_plain_by_default(body) else body.clear_text,
     )
 
 

@@ -13,7 +13,7 @@ from meshd.config import PEERS_NAMED_MAX
 from meshd.core.node import RouteChanged
 from meshd.core.node.routes import CAPABILITY
 from meshd.core.plan.service_devices import ServiceIndex, published_port_claims
-from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.state.networks.encrypted import is_encrypted, update_command
 from meshd.core.swim.members import State
 from meshd.model import HostId, Kind, LanClaims, Network, NetworkId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -164,8 +164,8 @@ def plain_overlay_alarm(cluster: Cluster, id_: NetworkId, peers: Collection[Host
     return PLAIN_OVERLAY(
         f"network {network.name} does not reach {_format_host_names(cluster, apart)} from "
         f"{cluster.host_name(cluster.me)}: {why}, and only encrypted networks cross NAT and relays",
-        "move the containers to an encrypted network, which this creates",
-        remedy=shell.meshctl("network", "create", f"{network.name[:53]}-encrypted", "--encrypted"),
+        "encrypt the network",
+        remedy=update_command(network),
         subject=network.name,
     )
 

@@ -280,7 +280,8 @@ class Cluster(LiveTables):
         in_use = {*self.networks_in_use(), *attaching, *expected}
         encrypted = [id_ for id_ in in_use if id_ in self.networks and is_encrypted(self.networks[id_])]
         topology = self.node.routes.topology
-        if not (encrypted or topology.needs_tunnel or self._keeps_tunnel):
+        is_needed = topology.needs_tunnel or any(needs() for needs in self.hooks.needs_tunnel)
+        if not (encrypted or is_needed or self._keeps_tunnel):
             return None
         senders: set[HostId] = set()
         if self.settings.gossip.advertise is not None:

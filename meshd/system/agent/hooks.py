@@ -103,6 +103,8 @@ class Hooks:
     """Functions that name networks which this host needs even without an endpoint on them."""
     expected_networks: Sequence[Callable[[], Iterable[NetworkId]]] = ()
     """Functions that name networks on which an endpoint is about to arrive. Only their tunnel is set up."""
+    needs_tunnel: Sequence[Callable[[], bool]] = ()
+    """While one of these functions returns True, this host has the WireGuard tunnel."""
     blocks_deletions: Sequence[Callable[[], bool]] = ()
     """While one of these functions returns True, the reconciler deletes no kernel objects."""
     allows_first_sync: Sequence[Callable[[HostId, Address], Awaitable[bool]]] = ()
@@ -135,6 +137,7 @@ class HookRegistry:
         self.extend_view: list[Callable[[View], View]] = []
         self.networks_in_use: list[Callable[[], Iterable[NetworkId]]] = []
         self.expected_networks: list[Callable[[], Iterable[NetworkId]]] = []
+        self.needs_tunnel: list[Callable[[], bool]] = []
         self.blocks_deletions: list[Callable[[], bool]] = []
         self.allows_first_sync: list[Callable[[HostId, Address], Awaitable[bool]]] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
@@ -156,6 +159,7 @@ class HookRegistry:
         self.extend_view += hooks.extend_view
         self.networks_in_use += hooks.networks_in_use
         self.expected_networks += hooks.expected_networks
+        self.needs_tunnel += hooks.needs_tunnel
         self.blocks_deletions += hooks.blocks_deletions
         self.allows_first_sync += hooks.allows_first_sync
         self.checks += hooks.checks

@@ -6,6 +6,7 @@ import msgspec
 import structlog
 
 from meshd.core.state.networks.added_subnets import with_added_subnets
+from meshd.core.state.networks.encrypted import is_encrypted, with_encryption
 from meshd.core.state.networks.request import why_unusable
 from meshd.core.state.store import Change, Store
 from meshd.model import (
@@ -141,6 +142,9 @@ class LiveTables(Tables):
         stored and forwarded.
         """
         extended = with_added_subnets(network, self.grants.opened(network_id))
+        before = self.networks.get(network_id)
+        if before is not None and is_encrypted(before) and not is_encrypted(extended):
+            extended = with_encryption(extended)  # features/encryption repairs the record too
         reason = why_unusable(network_id, extended)
         if reason:
             log.warning(

@@ -20,7 +20,7 @@ def test_a_home_and_a_later_cloud_machine_join_with_one_token(tmp_path, family):
             clouds.use_ipv6(site)
         public = clouds.make_cloud(site, server, family)
         site.join(server)
-        server.json("network", "create", "plain", "--ipv6")
+        server.json("network", "create", "plain", "--ipv6", "--no-encrypted")
         blue = site.containers("blue", server)
         token = server.json("token", "--address", public)["token"]
         for host in (home, private):

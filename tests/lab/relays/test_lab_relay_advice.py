@@ -56,12 +56,12 @@ def recovers(site, *containers):
 @pytest.mark.remedy("plain-overlay")
 def test_a_plain_overlay_says_why_it_cannot_cross_nat(site):
     server, one, _ = site.hosts
-    server.json("network", "create", "plain")
+    server.json("network", "create", "plain", "--no-encrypted")
     web, db = site.attach(server, "plain", "web"), site.attach(one, "plain", "db")
     warned = one.meshctl("run", "plain", "--", "true").stderr
     assert re.search("network plain does not reach host1.*: this host is behind NAT", warned)
     why = "host2 is behind NAT, and only encrypted networks cross NAT and relays"
-    command = printed(one, f"network plain does not reach host1 from host2: {why}; .* creates: (.*)")
+    command = printed(one, f"network plain does not reach host1 from host2: {why}; encrypt the network: (.*)")
     printed(server, f"network plain does not reach host2 from host1: {why}")
     assert not answers(web, db)
     for host, ends_ in ((server, ("web", "db")), (one, ("db", "web"))):
@@ -71,9 +71,7 @@ def test_a_plain_overlay_says_why_it_cannot_cross_nat(site):
     # The router forwards no port, so advertising its address would cut host2 off.
     assert not any("advertise" in str(complaint) for complaint in complaints(*site.hosts))
     run(one, command)
-    for each in (web, db):
-        each.host.json("detach", "plain", "--netns", each.ns)
-    recovers(site, *(site.attach(each.host, "plain-encrypted", each.name) for each in (web, db)))
+    recovers(site, web, db)
 
 
 def test_a_host_that_is_off_is_named_from_the_server_and_from_another_home(site, pair):

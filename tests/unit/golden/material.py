@@ -157,6 +157,14 @@ ITEMS: dict[str, Item] = {
         Kind.HOST, b"\xaf" * 16, Version(0, 1_790_000_000_002, b"\xaf" * 16),
         HostFacts("host8", bytes((10, 0, 0, 100)), 4789, 1500, lost_address=bytes((10, 0, 0, 8))),
     ),
+    "host-avoids-clear-text": Item(
+        Kind.HOST, b"\xb1" * 16, Version(0, 1_790_000_000_003, b"\xb1" * 16),
+        HostFacts("host9", bytes((10, 0, 0, 101)), 4789, 1500, avoids_clear_text=True),
+    ),
+    "network-encrypted-in-use": Item(
+        Kind.NETWORK, b"\xb2" * 16, Version(0, 4_294_443_008, A),
+        Network("vault", "overlay", (), options={"encrypted": "yes"}, clear_text="ending", oversized=True),
+    ),
     "network": Item(Kind.NETWORK, NET, Version(0, 3, A), NETWORK),
     "network-removed": Item(Kind.NETWORK, B, Version(0, 4, A), Removed("green"), dead=True),
     "network-merged": Item(Kind.NETWORK, b"m" * 16, Version(0, 5, A), Removed("green", into=A), dead=True),

@@ -50,10 +50,12 @@ def describe_preparations(made: plan.Plan) -> Iterator[str]:
             *settings["subnets"],
             *(f"automatic addresses from {each}" for each in settings["ip_range"]),
         ]
-        details += [
-            key for key in ("ipv6", "internal", "encrypted") if (settings | settings["options"]).get(key)
-        ]
+        details += [key for key in ("ipv6", "internal") if settings.get(key)]
+        if settings["options"].get("encrypted") == "yes":
+            details.append("encrypted")
         yield ", ".join([f"{'use' if network.existing else 'create'} network {network.name}", *details])
+        if (encrypts := network.encryption_update()) is not None:
+            yield f"{'encrypt' if encrypts else 'accept clear text on'} network {network.name}"
     if outdated := [each.name for each in made.networks.values() if each.outdated]:
         yield f"stop and recreate the containers, to replace Docker's network {format_names(outdated)}"
     for store in made.confirmed_stores():

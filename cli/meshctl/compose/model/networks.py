@@ -7,13 +7,14 @@ from typing import NamedTuple
 
 from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose.model.placement import Placement, format_names
-from meshctl.compose.model.project import Project, inspect
+from meshctl.compose.model.placement import FILE, Placement, chooses_clear_text, format_names
+from meshctl.compose.model.project import Compose, Project, inspect
 from meshctl.compose.model.survey import Survey
 from meshctl.errors import Failed, NotFound
 from meshctl.listing import Record
 from meshctl.matching import network_differences
 from meshctl.report import warn
+from meshctl.switches import means_off
 
 PROJECT_LABEL = "meshd.compose.project"  # marks a network that `up` created, and that `down` may remove
 HOSTS_LABEL = "meshd.compose.hosts"  # release 0.2.1987 listed the project's hosts in it
@@ -40,12 +41,37 @@ class Network(NamedTuple):
         """Return whether the network has or will get an IPv6 subnet."""
         return any(":" in each for each in self.existing.get("subnets", ())) or bool(self.request.get("ipv6"))
 
+    def encryption_update(self) -> bool | None:
+        """Return True if the existing network must be encrypted, or False if it must accept clear text."""
+        choice = self.request.get("options", {}).get("encrypted") if self.existing else None
+        clear_text = self.existing.get("clear_text")
+        if choice == "yes" and ("encrypted" not in self.existing["options"] or clear_text == "ending"):
+            return True
+        return False if choice == "no" and clear_text == "default" else None
+
     def is_subnet_still_taken(self) -> bool:
         """Return whether the network's subnet is free only after the outdated network is removed."""
         old = [
             ip_network(each["Subnet"], False) for each in self.outdated.get("IPAM", {}).get("Config") or ()
         ]
         return any(ip_network(new).overlaps(each) for new in self.request.get("subnets", ()) for each in old)
+
+
+def read_project(command: Compose) -> Project:
+    """Read a project, and make its placement's ``encrypted = false`` an option of its own networks.
+
+    A Placement cannot tell that choice from the default, and its type is part of the workers' protocol.
+    """
+    project = command.read()
+    if chooses_clear_text(command.folder / FILE):
+        for config in project.networks.values():
+            if not _is_external(config) and config.get("driver", "bridge") in CONVERTED_DRIVERS:
+                config["driver_opts"] = {"encrypted": "no", **config.get("driver_opts", {})}
+    return project
+
+
+def _is_external(config: Record) -> bool:
+    return bool(config.get("external")) or "network" in config.get("driver_opts", {})
 
 
 def find_cluster_network(client: Client, name: str) -> Record:
@@ -66,7 +92,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
         present = present if present.get("Name") == name else {}  # Docker also matches the start of an id
         bound = (present.get("Options") or {}).get("network") if present.get("Driver") == "meshd" else None
         fixed = _fixed_addresses(project, key)
-        if config.get("external") or "network" in config.get("driver_opts", {}):
+        if _is_external(config):
             request = {"name": config.get("driver_opts", {}).get("network") or bound or name.lower()}
             existing = find_cluster_network(client, request["name"])
             if not existing or existing["driver"] == "bridge" or (present and not bound):
@@ -75,7 +101,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
                 raise Failed(
                     f"the placement asks for encryption, which the external network {name} lacks; "
                     "nothing was changed",
-                    "recreate that network with --encrypted, or remove the setting",
+                    f"run meshctl network update {existing['name']} --encrypted, or remove the setting",
                 )
             if exposed := _unreserved_fixed_addresses(existing, fixed):
                 warn(
@@ -103,7 +129,11 @@ def build_network_request(config: Record, fixed: Iterable[str], *, encrypted: bo
     options = dict(config.get("driver_opts", {}))
     ipam = config.get("ipam", {})
     mtu = options.pop("com.docker.network.driver.mtu", None) or options.pop("mtu", None)
-    encrypted |= options.pop("encrypted", "false") not in ("false", "no")
+    encryption = {}
+    if "encrypted" in options:
+        encryption["encrypted"] = "no" if means_off(options.pop("encrypted")) else "yes"
+    if encrypted:
+        encryption["encrypted"] = "yes"
     if bridge := options.pop(f"{BRIDGE}name", None):
         warn(f"meshd names its bridges itself, so firewall rules for the interface {bridge} will not match")
     unknown = [key for key, value in options.items() if FULFILLED.get(key) != value]
@@ -128,7 +158,7 @@ def build_network_request(config: Record, fixed: Iterable[str], *, encrypted: bo
         "ipv6": families[6],
         "internal": config.get("internal", False),
         "mtu": int(mtu) if mtu else None,
-        "options": {"encrypted": "yes"} if encrypted else {},
+        "options": encryption,
         "labels": dict(config.get("labels", {})),
     }
 
@@ -166,8 +196,10 @@ def check_shared_bridges(client: Client, project: Project, placement: Placement,
 
 
 def ensure(client: Client, network: Network) -> Record:
-    """Create the cluster's network if it is missing, and return it."""
+    """Create the cluster's network if it is missing, or update its encryption, and return it."""
     found: Record = network.existing or client.post("networks", body=network.request)[1]
+    if (encrypted := network.encryption_update()) is not None:
+        found = client.for_all_hosts().patch("networks", found["name"], body={"encrypted": encrypted})
     warn(*found.get("warnings", ()))
     return found
 
@@ -215,6 +247,10 @@ def _unreserved_fixed_addresses(existing: Record, fixed: list[str]) -> list[str]
 
 
 def _check_existing_network(client: Client, existing: Record, request: Record, fixed: list[str]) -> None:
+    if request["options"].get("encrypted") == "no" and "encrypted" in existing["options"]:
+        what = f"network {existing['name']} is encrypted, which cannot be undone; nothing was changed"
+        raise Failed(what, "remove the setting `encrypted` from the placement and from driver_opts")
+    request = request | {"options": {}}  # ``ensure`` updates the encryption
     differing = network_differences(client, request, ["driver", "exclude", "internal", "mtu"])
     if exposed := _unreserved_fixed_addresses(existing, fixed):
         differing.append(f"the range for automatic addresses includes {format_names(exposed)}")

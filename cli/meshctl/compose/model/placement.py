@@ -61,6 +61,11 @@ def read(path: Path, me: str) -> Placement:
     return placement
 
 
+def chooses_clear_text(path: Path) -> bool:
+    """Return whether a valid placement file says ``encrypted = false``, rather than nothing."""
+    return tomllib.loads(path.read_bytes().decode("utf-8-sig")).get("encrypted") is False
+
+
 def require_known_names(where: str, kind: str, given: Iterable[str], known: Collection[str]) -> None:
     """Raise Failed if a file or option names an unknown host, service or volume."""
     if unknown := sorted({*given}.difference(known)):

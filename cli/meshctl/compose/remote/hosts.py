@@ -14,7 +14,7 @@ from typing import NamedTuple
 from meshctl.compose.files import history, inputs, override
 from meshctl.compose.files.selection import Selection
 from meshctl.compose.local import interrupts
-from meshctl.compose.model import balance, placement, survey
+from meshctl.compose.model import balance, networks, placement, survey
 from meshctl.compose.model.placement import Placement, format_names, require_known_names
 from meshctl.compose.model.project import Compose, Project
 from meshctl.compose.model.survey import Survey
@@ -201,7 +201,7 @@ def read_project(session: Session, selection: Selection, folder: str, exported: 
     variables = inputs.find_variables(command, exported)
     placed = placement.read(command.folder / placement.FILE, session.me)
     _set_variables(variables)
-    source = Source(command, options, command.read(), placed, variables)
+    source = Source(command, options, networks.read_project(command), placed, variables)
     set_project(session, source)
     return source
 

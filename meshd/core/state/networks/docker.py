@@ -11,7 +11,7 @@ import msgspec
 from meshd import shell
 from meshd.core.state.networks import encrypted, kubernetes, switches
 from meshd.core.state.networks.lan import LAN_DRIVERS
-from meshd.core.state.networks.matching import differences
+from meshd.core.state.networks.matching import differences, encryption_hint
 from meshd.core.state.networks.request import NAME, OPTIONS, NetworkRequest, check_options
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, Network, Subnet
@@ -112,14 +112,15 @@ def check_settings_match(facts: Network, wanted: CreateArguments) -> None:
         given += ["driver", "parent", "mtu", "vni"]
         given += (flag for flag in ("host-access", "broadcast") if flag in wanted.options)
         # As in release 0.2.1987, an unknown value of `encrypted` means yes, and kubernetes=no always fits.
-        if encrypted.OPTION in asked.options:
+        if asked.options.get(encrypted.OPTION, "no") != "no":
             asked.options[encrypted.OPTION] = "yes"
         keys = (wanted.options.keys() - {*OWN_KEYS, kubernetes.OPTION}) | asked.options.keys()
         given += (f"option {key}" for key in sorted(keys))
         if facts.driver in LAN_DRIVERS:
             given.append("mode")
     for setting, difference in differences(facts, asked, given).items():
-        raise Conflict(f"{what}: {difference}", _hint_for_difference(facts, setting))
+        hint = encryption_hint(facts, asked) if setting == f"option {encrypted.OPTION}" else ""
+        raise Conflict(f"{what}: {difference}", hint or _hint_for_difference(facts, setting))
     check_options(asked.options, facts.driver)  # the request must be able to recreate the network
 
 

@@ -1,7 +1,8 @@
 """Chooses a network's VNI, and its MTU from the underlay MTUs that the hosts report."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from meshd import config
 from meshd.core.state.networks.claims import NetworkResourceIndex
@@ -60,6 +61,12 @@ def _mtu_available(driver: str, facts: HostFacts, *, encrypted: bool) -> tuple[i
     return facts.underlay_mtu - overhead, why
 
 
+def is_too_large_for_wireguard(mtu: int, hosts: Iterable[HostFacts]) -> bool:
+    """Return whether an encrypted overlay's largest packets exceed the underlay MTU of one of the hosts."""
+    known = (facts for facts in hosts if facts.underlay_mtu)
+    return any(mtu > _mtu_available("overlay", facts, encrypted=True)[0] for facts in known)
+
+
 def choose_mtu(
     driver: str,
     wanted: int | None,
@@ -77,9 +84,13 @@ def choose_mtu(
     ignored.
 
     An encrypted overlay gets jumbo frames only if they are ``wanted``, because a host may join it later
-    across the internet, and a network's MTU never changes.
+    across the internet, and a network's MTU never changes. It may have any ``wanted`` MTU that a plain
+    overlay may have, as it does if it is encrypted while in use.
     """
     told = hosts.values() if driver == "overlay" else [hosts[creator]] if creator in hosts else []
+    if encrypted and wanted and is_too_large_for_wireguard(wanted, told):
+        with suppress(BadRequest):
+            return choose_mtu(driver, wanted, ipv6=ipv6, creator=creator, hosts=hosts)
     rooms = [_mtu_available(driver, facts, encrypted=encrypted) for facts in told if facts.underlay_mtu]
     usual = overlay_overhead(config.MTU_DEFAULT, bytes(4), encrypted=encrypted)
     overhead = usual if driver == "overlay" else 0

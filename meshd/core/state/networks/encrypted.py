@@ -1,12 +1,22 @@
 """The option ``--opt encrypted``, which encrypts traffic between hosts, and the MTU arithmetic for it.
 
 A host that does not know the option refuses such networks, so it never sends their packets in clear text.
+A request may say ``encrypted=no``, but a record never does, because earlier releases would refuse it. The
+record has that choice in its field ``clear_text``.
 """
 
-from meshd import config
-from meshd.model import Network
+import msgspec
+
+from meshd import config, shell
+from meshd.core.state.internet import is_on_internet
+from meshd.model import HostFacts, Network
 
 OPTION = "encrypted"
+
+# The values of Network.clear_text.
+BY_DEFAULT = "default"  # the network is plain because all hosts were private when it was created
+CHOSEN = "chosen"  # the user has accepted clear text
+ENDING = "ending"  # the network has been encrypted, but not all of its hosts have confirmed that
 
 TUNNEL_OVERHEAD = {4: 60, 16: 80}
 """WireGuard's overhead per packet (IP and UDP headers plus 32 bytes), keyed by underlay address length."""
@@ -17,6 +27,31 @@ PADDED_TO = 16
 def is_encrypted(network: Network) -> bool:
     """Return whether a network's packets may travel between hosts only through the WireGuard tunnel."""
     return OPTION in network.options
+
+
+def with_encryption(network: Network) -> Network:
+    """Return a plain overlay's settings with encryption turned on. The containers keep their MTU."""
+    options = network.options | {OPTION: "yes"}
+    return msgspec.structs.replace(network, options=options, clear_text=ENDING, oversized=True)
+
+
+def update_command(network: Network, flag: str = "--encrypted") -> str:
+    """Return the command that encrypts a network in use, or with --no-encrypted accepts clear text."""
+    return shell.meshctl("network", "update", network.name, flag)
+
+
+def is_plain_by_default(network: Network) -> bool:
+    """Return whether a network is a plain overlay, although no user has chosen clear text for it."""
+    return network.driver == "overlay" and not is_encrypted(network) and network.clear_text != CHOSEN
+
+
+def excludes_host(network: Network, host: HostFacts) -> bool:
+    """Return whether a host must stay off a network, whose clear text would otherwise cross the internet.
+
+    If both date from release 0.2.2314 or an earlier one, the host may be using the network, and so stays on.
+    """
+    is_new = network.clear_text == BY_DEFAULT or host.avoids_clear_text
+    return is_new and is_plain_by_default(network) and is_on_internet(host.vtep)
 
 
 def max_tunnel_packet_size(underlay_mtu: int, address: bytes) -> int:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 
 from meshd.core.state.addresses.layout import QUOTED_MAX_CHARS, parse_address
+from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.lan import LAN_DRIVERS, MODES, mode_of, parent_of, user_options
 from meshd.core.state.networks.request import (
     OPTIONS,
@@ -43,6 +44,16 @@ def differences(
         if there != asked:
             found[name] = f"{name} is {_format_setting(there)}, not {_format_setting(asked)}"
     return found
+
+
+def encryption_hint(network: Network, request: NetworkRequest) -> str:
+    """Return advice if a request and an existing network disagree about encryption, or else ""."""
+    choice = request.options.get(encrypted.OPTION)
+    if choice == "no" and encrypted.is_encrypted(network):
+        return "encryption cannot be turned off: omit the setting, or use another network"
+    if choice == "yes" and network.driver == "overlay" and not encrypted.is_encrypted(network):
+        return f"to encrypt the existing network: {encrypted.update_command(network)}"
+    return ""
 
 
 def is_option_equal(key: str, one: Mapping[str, str], other: Mapping[str, str]) -> bool:
@@ -95,6 +106,7 @@ def _setting_pairs(
         default = OPTIONS[key].default if key in OPTIONS and OPTIONS[key].values else None
         there = network.options.get(key, default)
         fits = is_option_equal(key, network.options, request.options)
+        fits |= key == encrypted.OPTION and key not in request.options  # the daemon chooses
         pairs[f"option {key}"] = there, there if fits else request.options.get(key, default)
     for key, value in request.labels.items():
         pairs[f"label {key}"] = network.labels.get(key), value

@@ -10,7 +10,7 @@ from meshd import config
 from meshd.core.state.addresses.layout import QUOTED_MAX_CHARS, AddressLayout, Ip, Prefix
 from meshd.core.state.networks import allowed, encrypted, kubernetes, routed, switches, vips
 from meshd.core.state.networks.claims import NetworkResourceIndex
-from meshd.core.state.networks.encap import choose_mtu, choose_vni
+from meshd.core.state.networks.encap import choose_mtu, choose_vni, is_too_large_for_wireguard
 from meshd.core.state.networks.lan import (
     IPVLAN_HOST_ACCESS,
     LAN_DRIVERS,
@@ -71,7 +71,7 @@ OPTIONS = {
     vips.OPTION: NetworkOptionSpec(_BRIDGED, accelerated=True, parse_list=vips.parse),
     allowed.OPTION: NetworkOptionSpec(_BRIDGED, accelerated=True, parse_list=allowed.parse_permissions),
     routed.OPTION: NetworkOptionSpec(_BRIDGED, accelerated=True, parse_list=routed.parse_routed_families),
-    encrypted.OPTION: NetworkOptionSpec(("overlay",), accelerated=False, values=("yes",)),
+    encrypted.OPTION: NetworkOptionSpec(("overlay",), accelerated=False, values=("yes", "no")),
     kubernetes.OPTION: NetworkOptionSpec(("overlay",), accelerated=False, values=("yes",)),
 }
 
@@ -125,6 +125,8 @@ class NetworkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "options", normalise_bool_options(self.options))
+        if self.driver != "overlay" and self.options.get(encrypted.OPTION) == "no":
+            del self.options[encrypted.OPTION]  # the other drivers never encrypt
         if kubernetes.OPTION in self.options:
             msgspec.structs.force_setattr(self, "host_access", True)
 
@@ -161,6 +163,7 @@ def plan_network(
     builtin: bool = False,
     vnis: Mapping[int, str] | None = None,
     routers: Sequence[Ip] = (),
+    encrypt_by_default: bool = False,
 ) -> Network:
     """Validate ``request`` and return the record of the new network.
 
@@ -168,6 +171,7 @@ def plan_network(
     ``secret`` is the cluster's secret, from which the default IPv6 pool is derived. ``vnis`` describes
     VNIs that something other than a network uses. ``builtin`` is true when the daemon itself creates one of
     BUILTIN_NAMES. A subnet's default gateway is the first of ``routers`` that lies in it.
+    ``encrypt_by_default`` applies to an overlay whose request says nothing about encryption.
 
     A request without subnets gets an IPv4 subnet from the pools, and with ``ipv6`` also an IPv6 one. Raises
     BadRequest, Conflict (name, subnet or VNI in use) or Unavailable (pools exhausted).
@@ -186,15 +190,21 @@ def plan_network(
     routed.check_routed_option(request.options, request.subnets, internal=request.internal)
     prefixes = _choose_subnets(request, network_id, creator, networks, hosts, pools, secret)
     ipv6 = any(prefix.version == 6 for prefix in prefixes)
+    clear_text = ""
+    if request.driver == "overlay":
+        choice = options.pop(encrypted.OPTION, "yes" if encrypt_by_default else "")
+        if choice == "yes":
+            options[encrypted.OPTION] = "yes"
+        else:
+            clear_text = encrypted.CHOSEN if choice else encrypted.BY_DEFAULT
     tunnel = encrypted.OPTION in options
+    mtu = choose_mtu(request.driver, request.mtu, ipv6=ipv6, creator=creator, hosts=hosts, encrypted=tunnel)
     network = Network(
         name=request.name,
         driver=request.driver,
         subnets=(),
         vni=choose_vni(network_id, request.vni, networks, vnis) if request.driver == "overlay" else 0,
-        mtu=choose_mtu(
-            request.driver, request.mtu, ipv6=ipv6, creator=creator, hosts=hosts, encrypted=tunnel
-        ),
+        mtu=mtu,
         internal=request.internal,
         creator=creator,
         created_ms=created_ms,
@@ -202,6 +212,8 @@ def plan_network(
         labels=request.labels,
         host_access=request.host_access,
         broadcast=request.broadcast or (request.driver == "overlay" and needs_broadcast(options)),
+        clear_text=clear_text,
+        oversized=tunnel and is_too_large_for_wireguard(mtu, hosts.values()),
     )
     return with_address_plan(
         network_id, network, prefixes, request.gateways, request.ip_range, request.exclude, routers

@@ -25,8 +25,8 @@ class DropReason(NamedTuple):
 
 NAT_REMEDY = (
     "if the hosts share a private network, as in a cloud, remove [gossip] advertise from their settings, run "
-    "`meshctl reload`, and give the public address to `meshctl token --address` instead; otherwise use an "
-    "encrypted network, or turn NAT off between the hosts if the router is yours"
+    "`meshctl reload`, and give the public address to `meshctl token --address` instead; otherwise run "
+    "`meshctl network update NETWORK --encrypted`, or turn NAT off between the hosts if the router is yours"
 )
 _OWN_PORTS = "containers and other programs may not send to meshd's own gossip and tunnel ports"
 # The first match counts.

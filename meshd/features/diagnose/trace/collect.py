@@ -66,6 +66,7 @@ def describe_path(cluster: Cluster, source: End, target: End, network_id: Networ
         network=cluster.networks.display_name(item.id) or network.name,
         mtu=mtu,
         overhead=overhead,
+        oversized=network.oversized,
         wireguard_port=target_host.tunnel_port if encrypted and target_host is not None else 0,
     )
 

@@ -37,10 +37,10 @@ class TunnelRoutes:
         """Return the MTU of each peer that has a tunnel route."""
         return {route.to.ip: route.mtu for route in self._routing.routes([self._table], {}) if route.mtu}
 
-    def limited(self) -> set[bytes]:
-        """Return the IPv6 addresses that have a limit in the local table, such as peers' tunnel addresses."""
+    def limited(self) -> dict[bytes, int]:
+        """Return the MTUs of the IPv6 limits in the local table, such as those of peers' tunnel addresses."""
         routes = self._routing.routes([LOCAL_TABLE], {}, [6])
-        return {route.to.ip for route in routes if route.metric == LIMIT_METRIC}
+        return {route.to.ip: route.mtu for route in routes if route.metric == LIMIT_METRIC}
 
     def learned(self, source: bytes, peers: Iterable[bytes]) -> dict[bytes, int]:
         """Return the path MTUs that the kernel has learned from ICMP errors. Other peers are omitted."""

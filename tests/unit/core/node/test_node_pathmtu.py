@@ -413,3 +413,19 @@ def test_concurrent_mtu_searches_have_independent_timers():
     for now, measuring in ((11.0, False), (13.0, True)):
         paths.tick(now)
         assert [paths.measuring(PEER), paths.measuring(OTHER)] == [measuring] * 2
+
+
+def test_fragments_are_tested_on_a_wide_path_only_on_request():
+    wire = Wire(PEER)
+    wire.fragments = False
+    wire.run(SEARCH_S)
+    assert wire.paths.paths[PEER] == MeasuredPath(PEER, 1500, 1500, None)
+    wire.paths.test_fragments(True, wire.now)
+    wire.run(SEARCH_S)
+    assert wire.paths.paths[PEER] == MeasuredPath(PEER, 1500, 1500, False)
+    wire.fragments = True
+    wire.run(2 * SPOT_CHECK_S)
+    assert wire.paths.paths[PEER] == MeasuredPath(PEER, 1500, 1500, True)
+    wire.sizes()
+    wire.run(WIDE_AGAIN_S)
+    assert wire.sizes() == [1500, 1501]

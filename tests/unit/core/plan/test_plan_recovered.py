@@ -112,7 +112,7 @@ def test_records_recovered_from_the_kernel_match_the_originals_except_for_names(
     kernel = desired_kernel_state(world.view())
     again = recover(kernel, far_ends(world))
     assert desired_kernel_state(again.view()) == kernel
-    assert again.networks == {BLUE: replace(world.networks[BLUE], name="adopted-11111111")}
+    assert again.networks == {BLUE: replace(world.networks[BLUE], name="adopted-11111111", clear_text="")}
     web, was = web_of(again), world.endpoints[id_of("web")]
     assert {*web.published} == {*was.published} - ({PORTS[1]} if len(web.ips[0]) == 16 else set())
     assert web == replace(was, name=f"adopted-{WEB[2:]}", published=web.published, labels_pending=True)

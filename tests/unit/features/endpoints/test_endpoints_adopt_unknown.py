@@ -64,7 +64,7 @@ async def test_a_network_gets_its_name_back_when_it_is_created_as_before(host, a
         named, new = await ensure_network(cluster, asked)
         assert (named.id, new) == (web.network.id, True)
         assert replace(named.body, created_ms=0, proof=b"", seen=()) == replace(
-            web.network.body, created_ms=0, proof=b""
+            web.network.body, created_ms=0, proof=b"", clear_text=""
         )
         assert text_ip((await host.run(cluster, "db")).endpoint.ips[0]) == "10.1.0.4"
         await in_sync(cluster)

@@ -18,6 +18,7 @@ from meshd.errors import MeshdError
 from tests.support.applying import apply
 from tests.support.composehosts import MemoryClient
 from tests.support.lan import FakeLan
+from tests.support.publichosts import PUBLIC, move_to
 from tests.support.world import World
 from tests.unit.runtimes.docker.dockerd import Engine
 
@@ -100,9 +101,11 @@ CASES = [
     ({"routed": "ipv4"}, {"routed": "ipv4,ipv4"}, NOT_COMPOSE),
     ({"vip": "10.1.0.9,10.1.0.8"}, {"vip": "10.1.0.8/31"}, NOT_COMPOSE),
     ({"encrypted": "yes"}, {"encrypted": ""}, ALL),
-    ({}, {"encrypted": "false"}, ALL),
-    ({}, {"encrypted": "true"}, ""),
-    ({"encrypted": "yes"}, {"encrypted": "false"}, "compose"),
+    ({"encrypted": "yes"}, {}, ALL),
+    ({"encrypted": "no"}, {}, ALL),
+    ({"encrypted": "no"}, {"encrypted": "false"}, ALL),
+    ({"encrypted": "yes"}, {"encrypted": "false"}, ""),
+    (BRIDGE, BRIDGE | {"encrypted": "no"}, NOT_COMPOSE),
     ({}, {"kubernetes": "yes"}, ""),
     ({"kubernetes": "yes"}, {"kubernetes": "no"}, "docker"),
     ({"mtu": 1400}, {}, ALL),
@@ -139,6 +142,26 @@ async def test_entry_points_accept_only_a_network_that_fits(host, existing, requ
             refusals[name] = error.what
     assert [name for name in ENTRY_POINTS if name not in refusals] == accepting.split(), refusals
     assert [*host.networks.values()] == [before]
+
+
+@pytest.mark.parametrize("entry_point", [by_create, by_docker, by_podman])
+async def test_request_for_encryption_does_not_fit_a_plain_network_and_names_the_update(host, entry_point):
+    await by_create(host, {})
+    with pytest.raises((Failed, MeshdError)) as caught:
+        await entry_point(host, {"encrypted": "true"})
+    assert "meshctl network update blue --encrypted" in caught.value.what + caught.value.hint
+
+
+@pytest.mark.parametrize(("settings", "clear_text"), [({}, ""), ({"encrypted": "false"}, "chosen")], ids=str)
+@pytest.mark.parametrize("entry_point", [by_create, by_apply, by_docker, by_podman])
+async def test_entry_points_encrypt_on_a_public_host_unless_told_not_to(
+    host, entry_point, settings, clear_text
+):
+    move_to(host, PUBLIC)
+    for _ in range(2):
+        await entry_point(host, settings)
+    (network,) = host.networks.values()
+    assert (network.options, network.clear_text) == ({} if clear_text else {"encrypted": "yes"}, clear_text)
 
 
 def ipam(**pool):

@@ -72,14 +72,14 @@ def test_a_host_that_refuses_to_relay_is_named(home):
 
 async def test_a_plain_overlay_is_reported_while_it_has_endpoints_on_both_sides_of_nat(home):
     home.paths[home.far.me] = {"kind": "relay", "relay": home.server.me}
-    await create_network(home.host, NetworkRequest("blue"))
+    await create_network(home.host, NetworkRequest("blue", options={"encrypted": "no"}))
     await attach(home.host, AttachRequest("blue", Netns(1)))
     assert home.alarms() == {}
     await attach(home.server, AttachRequest("blue", Netns(2)))
     home.describe(home.host, hidden=True)
     (text,) = home.alarms().values()
     assert text.startswith("network blue does not reach host2 from host1: host1 is behind NAT")
-    assert text.endswith("meshctl network create blue-encrypted --encrypted")
+    assert text.endswith("meshctl network update blue --encrypted")
     home.host.sees(home.server, Rank.LEFT)
     assert home.alarms() == {}
 

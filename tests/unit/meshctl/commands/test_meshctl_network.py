@@ -28,7 +28,8 @@ MADE = {"name": "blue", "id": "aa" * 16, "driver": "overlay", "scope": "global",
         (["--ipv6", "--internal"], {"ipv6": True, "internal": True}),
         (["--host-access", "--broadcast"], {"host_access": True, "broadcast": True}),
         (["--mtu", "1400", "--vni", "5000"], {"mtu": 1400, "vni": 5000}),
-        (["--opt", "encrypted=no", "--encrypted"], {"options": {"encrypted": "yes"}}),
+        (["--opt", "encrypted", "--encrypted"], {"options": {"encrypted": "yes"}}),
+        (["--no-encrypted"], {"options": {"encrypted": "no"}}),
         (
             ["--opt=a=1", "--opt=b=2", "--label=c=3", "--label=d=4"],
             {"options": {"a": "1", "b": "2"}, "labels": {"c": "3", "d": "4"}},
@@ -356,3 +357,12 @@ def test_endpoints_are_filtered_by_all_given_labels_and_by_readiness(daemon, mes
     daemon.answers["GET /v1/endpoints"] = (200, found)
     flags = [f"--filter={each}" for each in filters]
     assert meshctl("endpoint", "ls", "--format", "{{.Name}}", *flags).stdout.split() == names.split()
+
+
+@pytest.mark.parametrize(
+    ("option", "flag"), [("encrypted=off", "--encrypted"), ("encrypted", "--no-encrypted")]
+)
+def test_create_refuses_contradictory_choices_of_encryption(daemon, meshctl, option, flag):
+    result = meshctl("network", "create", "blue", "--opt", option, flag)
+    assert (result.exit_code, daemon.requests) == (2, [])
+    assert f"{flag} contradicts --opt encrypted" in result.stderr

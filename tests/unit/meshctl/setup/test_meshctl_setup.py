@@ -328,7 +328,7 @@ def test_init_says_which_address_it_chose_of_several(meshctl, tmp_path, kernel):
     kernel.held, kernel.ways["192.0.0.8"] = ["8.8.4.4/24 eth0", "10.0.0.2/24 eth1"], "8.8.4.4"
     result = meshctl("init", "--config-dir", str(tmp_path / "public"))
     assert (
-        "8.8.4.4 (eth0), a public address, and only networks with --encrypted are encrypted; it also has 10"
+        "8.8.4.4 (eth0), a public address, so new overlays are encrypted by default; it also has 10"
         in result.stderr
     )
 

@@ -34,12 +34,10 @@ def test_unencrypted_network_has_only_vxlan_overhead():
 
 @pytest.mark.parametrize(
     ("said", "meant"),
-    [("", "yes"), ("yes", "yes"), ("true", "yes"), ("no", None), ("false", None), ("aes", "aes")],
+    [("", "yes"), ("yes", "yes"), ("true", "yes"), ("no", "no"), ("false", "no"), ("aes", "aes")],
 )
-def test_encrypted_option_is_normalised_before_it_is_stored(said, meant):
-    assert normalise_bool_options({"encrypted": said, "vip": "x"}) == {"vip": "x"} | (
-        {"encrypted": meant} if meant else {}
-    )
+def test_encrypted_option_is_normalised(said, meant):
+    assert normalise_bool_options({"encrypted": said, "vip": "x"}) == {"vip": "x", "encrypted": meant}
     assert normalise_bool_options({}) == {}
 
 

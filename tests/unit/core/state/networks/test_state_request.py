@@ -76,6 +76,7 @@ def test_overlay_requested_by_name_only_gets_default_subnet_vni_and_mtu():
         mtu=1350,
         creator=A,
         created_ms=1234,
+        clear_text="default",
     )
     assert network.vni >= 4096
     assert network == plan()

@@ -1,0 +1,20 @@
+"""Gives hosts in memory other addresses, such as public ones."""
+
+from ipaddress import ip_address
+
+from msgspec.structs import replace
+
+from meshd.model import Item, Kind, Rank, Version
+
+PUBLIC = "192.0.3.1"
+
+
+def move_to(host, address, *, hidden=False, joined_after_upgrade=True):
+    """Change a host's address in its own records, and in those that the other hosts have."""
+    packed = ip_address(address).packed
+    before = host.store.get(Kind.HOST, host.me)
+    facts = replace(before.body, vtep=packed, avoids_clear_text=joined_after_upgrade)
+    host.set_own_vtep(packed)
+    for each in host.world.hosts:
+        each.knows(host.me, Rank.ALIVE, replace(each.members[host.me].facts, address=packed, hidden=hidden))
+        each.take(Item(Kind.HOST, host.me, Version(0, before.version.counter + 1, host.me), facts))
