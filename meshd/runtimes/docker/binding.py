@@ -36,7 +36,7 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.networks import networks, twins
 from meshd.features.networks.ensure import creation_lock
 from meshd.features.networks.removal import remove_network
-from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Version
+from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, NetworkId, Subnet, Version
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
@@ -91,8 +91,9 @@ def networks_using_meshd_ipam(tables: Tables, network: bytes | None = None) -> f
 def network_of(tables: Tables, docker_id: str) -> Item | None:
     """Return the network that a Docker network maps to, or None if the caller must recreate it.
 
-    None means that the network was created for Docker and has since been removed. Raises NotFound if this
-    host has no record of the Docker network, or if a network chosen with ``-o network=NAME`` was removed.
+    None means that the network was created for Docker and has since been removed. If a network chosen with
+    ``-o network=NAME`` was removed, a new one with the same name, subnets and gateways takes its place.
+    Raises NotFound if there is none, or if this host has no record of the Docker network.
     """
     binding = binding_of(tables, docker_id)
     short_id = docker_id[:SHORT_ID]
@@ -115,9 +116,16 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
             f"network {binding.name} was created twice, and the one that remains has other subnets",
             f"docker network rm {short_id}, then {shell.meshctl('docker', 'create', binding.name)}",
         )
+    needed = " and ".join(f"subnet {each.cidr} (gateway {each.gateway or 'any'})" for each in binding.subnets)
+    if tables.networks.named(binding.name) is not None:
+        raise NotFound(
+            f"network {binding.name} was removed, and the new one does not fit this Docker network, "
+            f"which has {needed}",
+            "to replace the Docker network, run: meshctl docker sync",
+        )
     raise NotFound(
         f"network {binding.name}, which backs this Docker network, was removed",
-        f"docker network rm {short_id}; recreate it with meshctl network create and meshctl docker create",
+        f"create it again with {needed}, or run: docker network rm {short_id}",
     )
 
 
@@ -158,15 +166,23 @@ def _stored_request(binding: DockerNetwork) -> NetworkRequest:
         ) from None
 
 
-async def find_or_recreate_by_subnet(cluster: Cluster, cluster_lock: ClusterLock, cidr: str) -> Item | None:
-    """Return the network with the subnet ``cidr``, or None. A removed network may be recreated.
+async def find_or_recreate_by_subnet(
+    cluster: Cluster, cluster_lock: ClusterLock, cidr: str, chosen: NetworkId = b""
+) -> Item | None:
+    """Return the network of an IPAM pool with the subnet ``cidr``, or None if no network has that subnet.
 
-    It is recreated if it was created for a Docker network that still exists on this host. Raises the errors
-    of ``ensure_bound_network``.
+    ``chosen`` is the network that ``--ipam-opt network=NAME`` named when the pool was requested. Without it,
+    or once it is gone, the pool follows its Docker network, so that both drivers use the same network. If
+    this host has no record of the Docker network, the subnet decides, as in ``rebuild_binding``. Raises the
+    errors of ``ensure_bound_network``.
     """
-    for binding in _all_bindings(cluster):
-        if binding.request and any(subnet.cidr == cidr for subnet in binding.subnets):
-            return await ensure_bound_network(cluster, cluster_lock, binding.docker_id)
+    if chosen in cluster.networks:
+        return networks.get_live_network(cluster, chosen)
+    candidates = [each for each in _all_bindings(cluster) if any(one.cidr == cidr for one in each.subnets)]
+    for network in (chosen, b""):  # b"" is the network of a Docker network that maps by its subnets
+        for binding in candidates:
+            if binding.network == network:
+                return await ensure_bound_network(cluster, cluster_lock, binding.docker_id)
     return find_network_by_subnets(cluster, [cidr])
 
 
@@ -290,9 +306,7 @@ async def _store_binding(
     before = cluster.store.get(*key)
     counter = before.version.counter + 1 if before is not None else 0
     await cluster.writer.commit([Item(*key, Version(0, counter, cluster.me), binding)])
-    for ip in kept:
-        reserved.release_address(cluster, endpoint_ctx.adoption, item.id, ip)
-    reserve_aux_addresses(cluster, binding)
+    _keep_aux_addresses(endpoint_ctx, binding, item)
 
 
 def reserve_aux_addresses(tables: Tables, binding: DockerNetwork) -> None:
@@ -307,6 +321,30 @@ def reserve_aux_addresses(tables: Tables, binding: DockerNetwork) -> None:
     for network, place, index in kept:
         if not tables.usage.of(network).holders.get(place):
             tables.usage.reserve(network, place, _aux_id(binding.docker_id, index))
+
+
+async def move_aux_addresses(endpoint_ctx: EndpointContext, item: Item) -> None:
+    """Reserve the auxiliary addresses of the Docker networks for which ``item`` has replaced another network.
+
+    This host must first obtain each address, or another host could assign it. An address that cannot be
+    obtained does not keep a container from starting.
+    """
+    cluster = endpoint_ctx.cluster
+    for binding in _all_bindings(cluster):
+        if not binding.aux_ips or binding.network in (b"", item.id):
+            continue
+        if existing_network(cluster, binding.docker_id) == item:
+            for ip in binding.aux_ips:
+                with suppress(MeshdError):  # usually because an earlier call has reserved it
+                    await reserved.reserve_address(endpoint_ctx, item, ipaddress.ip_network(ip), ip)
+            _keep_aux_addresses(endpoint_ctx, binding, item)
+
+
+def _keep_aux_addresses(endpoint_ctx: EndpointContext, binding: DockerNetwork, item: Item) -> None:
+    """Replace the temporary reservations of the auxiliary addresses by lasting ones."""
+    for ip in binding.aux_ips:
+        reserved.release_address(endpoint_ctx.cluster, endpoint_ctx.adoption, item.id, ip)
+    reserve_aux_addresses(endpoint_ctx.cluster, binding)
 
 
 def reserve_all_aux_addresses(tables: Tables) -> None:

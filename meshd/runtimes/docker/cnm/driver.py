@@ -123,6 +123,7 @@ async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cn
         cluster, request.NetworkID, _without_prefix_length(interface.Address or interface.AddressIPv6)
     )
     network = await docker.ensure_bound_network(cluster, ctx.cluster_lock, request.NetworkID)
+    await docker.move_aux_addresses(ctx.endpoint_ctx, network)
     layout = AddressLayout.of(network)
     body: dict[str, object] = {
         "network": cluster.networks.display_name(network.id) or text_id(network.id),

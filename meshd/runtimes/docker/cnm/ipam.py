@@ -5,7 +5,7 @@ unique across all engines in the cluster.
 
 Pools are not stored, because a pool's id holds everything: ``NETWORK|SUBNET|RANGE``. NETWORK is a network's
 id in hex. It may be empty, which means whichever network has SUBNET: Docker requests the pool before it
-creates the network.
+creates the network. Docker keeps the id for good, so NETWORK may since have been replaced (binding.py).
 """
 
 import ipaddress
@@ -59,14 +59,8 @@ class Pool(NamedTuple):
 
 
 async def _network_of(cluster: Cluster, cluster_lock: ClusterLock, pool: Pool) -> Item | None:
-    """Return the pool's network, or None if no network has the subnet yet.
-
-    A missing network is recreated if it had been created for Docker. Raises NotFound if the pool's id
-    names a network that was removed.
-    """
-    if not pool.network:
-        return await binding.find_or_recreate_by_subnet(cluster, cluster_lock, str(pool.subnet))
-    return networks.get_live_network(cluster, pool.network)
+    """Return the pool's network, or None if no network has the subnet. Raises NotFound, Conflict."""
+    return await binding.find_or_recreate_by_subnet(cluster, cluster_lock, str(pool.subnet), pool.network)
 
 
 async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestPoolResponse:
@@ -129,27 +123,21 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
     pool = Pool.parse(ask.PoolID)
     wanted = _parse_requested_address(ask.Address, pool.subnet)
     gateway = (ask.Options or {}).get(cnm.REQUEST_TYPE) == cnm.GATEWAY
-    try:
-        item = await _network_of(ctx.cluster, ctx.cluster_lock, pool)
-    except NotFound:
-        hint = (
-            "remove this network with docker network rm, "
-            "then recreate it with meshctl network create and meshctl docker create"
-        )
-        raise NotFound(f"the network that had subnet {pool.subnet} was removed", hint) from None
+    item = await _network_of(ctx.cluster, ctx.cluster_lock, pool)
     length = pool.subnet.prefixlen
     if gateway:
         given = await _choose_gateway(ctx.cluster, item, pool.subnet, wanted)
     # Docker requests each --aux-address before it creates the network. Nothing needs to be reserved, because
     # the new network will exclude that address.
     elif item is None:
-        if wanted is None:
-            hint = "remove this network with docker network rm, then recreate it"
+        if wanted is None or pool.network:
+            hint = "create the network again with that subnet, or run: meshctl docker sync"
             raise NotFound(f"no network has subnet {pool.subnet}", hint)
         given = wanted
     elif wanted is not None and AddressLayout.of(item).why_reserved(wanted.packed) == EXCLUDED:
         given = wanted  # an --aux-address; the host that created the network has already excluded it
     else:
+        await binding.move_aux_addresses(ctx.endpoint_ctx, item)
         want = None if wanted is None else wanted.packed
         if want is not None:
             await _detach_stale_holder(ctx.endpoint_ctx, item, want)

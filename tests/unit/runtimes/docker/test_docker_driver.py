@@ -355,13 +355,13 @@ async def test_a_network_removed_under_dockers_hands_is_said_to_be_and_one_made_
     engine = await site()
     await remove_network(engine.cluster, "blue")
     body = {"NetworkID": NET, "EndpointID": EP, "Interface": {"Address": "10.1.0.2/20"}}
-    for others in ((), ("10.9.0.0/20",)):  # one of that name with other addresses is another network
-        if others:
-            await blue(engine.cluster, subnets=others)
-        assert (
-            "network blue, which backs this Docker network, was removed; docker network rm a1b2c3d4e5f6"
-            in await engine.refused("NetworkDriver.CreateEndpoint", body)
-        )
+    assert (
+        "network blue, which backs this Docker network, was removed; create it again with "
+        "subnet 10.1.0.0/20 (gateway 10.1.0.1), or run: docker network rm a1b2c3d4e5f6"
+        in await engine.refused("NetworkDriver.CreateEndpoint", body)
+    )
+    await blue(engine.cluster, subnets=("10.9.0.0/20",))
+    assert "the new one does not fit" in await engine.refused("NetworkDriver.CreateEndpoint", body)
     await remove_network(engine.cluster, "blue")
     await blue(engine.cluster)
     assert "Err" not in await engine.post("NetworkDriver.CreateEndpoint", body)

@@ -120,7 +120,7 @@ async def test_the_pool_of_a_removed_network_gives_no_address_and_takes_any_back
     await remove_network(engine.cluster, "blue")
     await blue(engine.cluster, "red")
     for pool, words in (
-        (engine.pools[NET, 4], "the network that had subnet 10.1.0.0/20 was removed"),
+        (engine.pools[NET, 4], "network blue, which backs this Docker network, was removed"),
         ("|10.9.0.0/24|", "no network has subnet 10.9.0.0/24"),
         ("", "no meshd pool"),
     ):
