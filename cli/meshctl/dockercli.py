@@ -5,6 +5,7 @@ import json
 import re
 import shlex
 import subprocess
+from collections.abc import Iterator
 from typing import Any
 
 from meshctl.client import Client
@@ -91,17 +92,31 @@ def meshd_networks(host: str | None) -> list[dict[str, Any]]:
 
 
 def is_network_obsolete(client: Client, network: dict[str, Any]) -> bool:
-    """Return whether a Docker network's meshd network was removed, or now has other subnets or gateways."""
+    """Return whether a Docker network's meshd network was removed, or no longer fits it."""
+    return bool(why_obsolete(client, network))
+
+
+def why_obsolete(client: Client, network: dict[str, Any]) -> str:
+    """Say why a Docker network can no longer stand for its meshd network, or return ""."""
     try:
         found = client.get("networks", network["Options"]["network"])
     except Failed as error:
-        return isinstance(error, NotFound)
+        return error.what if isinstance(error, NotFound) else ""
+    return "; ".join(_differences(network, found))
+
+
+def _differences(present: dict[str, Any], found: dict[str, Any]) -> Iterator[str]:
+    """Describe the fixed settings of a Docker network that contradict the cluster's network ``found``."""
+    if present["Internal"] != found["internal"]:
+        yield f"internal is {format_value(present['Internal'])}, not {format_value(found['internal'])}"
+    if present["IPAM"].get("Driver") == "null":
+        return
     gateways = dict(zip(found["subnets"], found["gateways"], strict=True))
-    return any(
-        pool["Subnet"] not in gateways or pool.get("Gateway", "") not in ("", gateways[pool["Subnet"]])
-        for pool in network["IPAM"].get("Config") or []
-        if network["IPAM"]["Driver"] != "null"
-    )
+    for pool in present["IPAM"].get("Config") or []:
+        if pool["Subnet"] not in gateways:
+            yield f"{pool['Subnet']} is not a subnet of {found['name']}"
+        elif pool.get("Gateway", "") not in ("", gateways[pool["Subnet"]]):
+            yield f"gateway is {pool['Gateway']}, not {gateways[pool['Subnet']]}"
 
 
 def _docker_argv(host: str | None, *args: str) -> list[str]:
@@ -146,9 +161,8 @@ def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> 
         compared = {
             "driver": (present["Driver"].partition(":")[0], "meshd"),
             "network": (options.get("network") or "none", found["name"]),
-            "internal": (present["Internal"], found["internal"]),
         }
-        subnets = [each["Subnet"] for each in present["IPAM"].get("Config") or []]
+        settings = list(_differences(present, found))
     except (ValueError, KeyError, TypeError, AttributeError):
         raise _docker_error(done, "docker network inspect returned nothing") from None
     differing = [
@@ -156,8 +170,7 @@ def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> 
         for key, (actual, wanted) in compared.items()
         if actual != wanted
     ]
-    strange = [subnet for subnet in subnets if subnet not in found["subnets"]]
-    differing += [f"{subnet} is not a subnet of {found['name']}" for subnet in strange]
+    differing += settings
     if differing:
         raise Failed(
             f"Docker has a different network named {name}: {'; '.join(differing)}; nothing was changed",

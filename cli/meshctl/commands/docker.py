@@ -99,8 +99,9 @@ def rm(ctx: click.Context, networks: tuple[str, ...], every: bool, host: str | N
 def sync(ctx: click.Context, host: str | None) -> None:
     """Make Docker's networks on this host match the cluster's.
 
-    This removes the Docker networks whose cluster network was removed or replaced, unless a container uses
-    them, and then does `create --all`. With the setting [docker] sync_networks, meshd runs it for you.
+    This removes the Docker networks whose cluster network was removed or no longer fits them, unless a
+    container uses them, and then does `create --all`. With the setting [docker] sync_networks, meshd runs it
+    for you.
     """
     client, present = ctx.obj.client, dockercli.meshd_networks(host)
     done: dict[str, list[str]] = {"removed": [], "created": []}
@@ -115,7 +116,8 @@ def sync(ctx: click.Context, host: str | None) -> None:
             status = report(Failed(f"{name} was not {verb}: {error.what}", error.hint))
 
     for each in present:
-        if dockercli.is_network_obsolete(client, each):
+        if reason := dockercli.why_obsolete(client, each):
+            note(f"Docker's network {each['Name']} is out of date: {reason}")
             attempt("removed", each["Name"], dockercli.remove_network, each, host)
     for name in _missing_networks(client, [each for each in present if each["Name"] not in done["removed"]]):
         attempt(

@@ -8,6 +8,7 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from tests.lab.labtools import lose_state
 from tests.real.rigs.realdocker import IMAGE, Engine
 
 pytestmark = pytest.mark.long
@@ -129,3 +130,78 @@ def test_sync_replaces_a_network_that_was_recreated_with_another_subnet(engine: 
     assert docker(engine, "sync").stdout == ""
     engine.run("web", "blue")
     assert engine.ip("web", "blue").startswith("10.77.0.")
+
+
+def recreate_blue(engine: Engine, *flags: str) -> None:
+    engine.host.json("network", "rm", "blue")
+    engine.host.json("network", "create", "blue", *flags)
+
+
+@pytest.mark.every_docker
+def test_containers_start_on_a_network_that_was_recreated_with_the_same_subnets(engine: Engine) -> None:
+    subnets = ("--subnet", "10.79.0.0/24", "--subnet", "fd00:79::/64")
+    recreate_blue(engine, *subnets)
+    engine.join("blue")
+    engine.run("web", "blue", "--ip", "10.79.0.50", "--ip6", "fd00:79::50")
+    for mtu in ("1400", "1300"):
+        engine.well("kill", "web")
+        wait_for("blue has no endpoints", 60, lambda: not engine.endpoints())
+        recreate_blue(engine, *subnets, "--mtu", mtu)
+        if mtu == "1300":
+            engine.host.stop()
+            engine.host.start()
+        done = docker(engine, "sync")
+        assert (done.returncode, "blue" in done.stdout + done.stderr) == (0, False)
+        engine.well("start", "web")
+        assert engine.well("exec", "web", "cat", "/sys/class/net/eth0/mtu") == mtu
+        for address in ("10.79.0.50", "fd00:79::50"):
+            engine.well("run", "--rm", "--network", "blue", IMAGE, "ping", "-c", "1", "-w", "20", address)
+
+
+def test_containers_start_on_a_recreated_network_after_the_host_has_lost_its_records(engine: Engine) -> None:
+    """A host that moves to another cluster is in the same position."""
+    host = engine.host
+    recreate_blue(engine, "--subnet", "10.79.0.0/24")
+    engine.join("blue")
+    engine.well("create", "--name", "web", "--network", "blue", IMAGE)
+    recreate_blue(engine, "--subnet", "10.79.0.0/24")
+    host.stop()
+    lose_state(host)
+    host.start()
+    wait_for("web starts", 150, lambda: not engine.docker("start", "web").returncode)
+    assert [each["network"] for each in engine.endpoints()] == ["blue"]
+
+
+@pytest.mark.every_docker
+def test_containers_get_ipv6_from_a_network_that_was_recreated_with_it(engine: Engine) -> None:
+    recreate_blue(engine, "--subnet", "10.79.0.0/24")
+    engine.join("blue")
+    recreate_blue(engine, "--subnet", "10.79.0.0/24", "--subnet", "fd00:79::/64")
+    engine.run("web", "blue")
+    assert "inet6 fd00:79::" in engine.well("exec", "web", "ip", "address")
+
+
+@pytest.mark.parametrize(
+    ("flags", "difference"),
+    [
+        ("--subnet fd00:79::/64 --gateway 10.79.0.9", "gateway is 10.79.0.1, not 10.79.0.9"),
+        ("--subnet fd00:79::/64 --internal", "internal is no, not yes"),
+        ("", "fd00:79::/64 is not a subnet of blue"),
+    ],
+)
+def test_sync_and_create_name_the_difference_of_a_recreated_network(
+    engine: Engine, flags: str, difference: str
+) -> None:
+    recreate_blue(engine, "--subnet", "10.79.0.0/24", "--subnet", "fd00:79::/64")
+    engine.join("blue")
+    engine.well("create", "--name", "web", "--network", "blue", IMAGE)
+    recreate_blue(engine, "--subnet", "10.79.0.0/24", *flags.split())
+    for command in (("sync",), ("create", "blue")):
+        done = docker(engine, *command)
+        assert (done.returncode, difference in done.stderr) == (1, True), done.stderr
+    if "--internal" not in flags:
+        assert "the new one does not fit this Docker network" in engine.refused("start", "web")
+    engine.well("network", "disconnect", "blue", "web")
+    assert "created blue" in docker(engine, "sync").stdout
+    engine.well("network", "connect", "blue", "web")
+    engine.well("start", "web")
