@@ -8,6 +8,7 @@ from meshctl import batch
 from meshctl.errors import Failed, NotFound
 from meshctl.group import SuggestingGroup, repeatable_option
 from meshctl.listing import LABELS, Column, ListTable, Record
+from meshctl.networkremoval import remove_network
 from meshctl.output import Invocation
 from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
 from meshctl.report import body_noting_if_existed, note, warn
@@ -245,9 +246,10 @@ def update(invocation: Invocation, /, name: str, encrypted: bool | None, **wante
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove networks that have no endpoints.
 
-    It is not an error if a network does not exist.
+    This also removes their isolations, rules and services, and lists them. To keep them for a new network,
+    run `meshctl export` first. It is not an error if a network does not exist.
     """
-    batch.delete_each_and_exit(ctx, "networks", names)
+    batch.run_for_each_name(ctx, names, lambda name: remove_network(ctx.obj.client, name), lambda _: [])
 
 
 def _entry_order(entry: Record) -> tuple[object, ...]:

@@ -283,4 +283,4 @@ def test_a_stream_that_never_begins_is_status_3(meshctl, tmp_path, monkeypatch):
 
 def test_of_several_names_none_is_tried_once_the_daemon_is_away(daemon, meshctl):
     daemon.answers["DELETE /v1/networks/a"] = b""
-    assert (meshctl("network", "rm", "a", "b").exit_code, daemon.asked()) == (3, ["DELETE /v1/networks/a"])
+    assert (meshctl("network", "rm", "a", "b").exit_code, daemon.asked()[-1]) == (3, "DELETE /v1/networks/a")

@@ -167,6 +167,7 @@ def test_several_are_inspected_and_removed_whatever_becomes_of_one(daemon, meshc
         "GET /v1/networks/blue": (200, MADE), "GET /v1/networks/green": no_green, "GET /v1/networks/red": (200, red),
         "DELETE /v1/networks/red": in_use, "DELETE /v1/networks/green": no_green,
         "DELETE /v1/networks/blue": (200, {"removed": True}),
+        "GET /v1/policy?network=blue": (200, []), "GET /v1/services?network=blue": (200, []),
     }  # fmt: skip
     shown = meshctl("network", "inspect", "blue", "green", "red")
     assert (shown.exit_code, shown.stderr) == (1, "error: no network 'green'\n")
