@@ -21,3 +21,17 @@ def forget_host_command(host: str = "HOST") -> str:
     if host.startswith("-"):  # meshctl would read such a host name as an option
         return meshctl("forget", "--fenced", "--", host)
     return meshctl("forget", host, "--fenced")
+
+
+def recreate_advice(network: str, edit: str = "") -> str:
+    """Say how to recreate a network without losing its policy and services.
+
+    ``edit`` is the change to the network's table in the exported file, such as "set `mtu = 1400`".
+    """
+    file = "exported.toml"  # not mesh.toml, which may be the operator's own file
+    table = f'[network."{network}"]' if "." in network else f"[network.{network}]"
+    steps = [f"run `{meshctl('export')} > {file}`"]
+    if edit:
+        steps.append(f"{edit} under {table} in that file")
+    replace = f"{meshctl('network', 'rm', network)} && {meshctl('apply', '-f', file)}"
+    return f"recreate the network: {', '.join(steps)}, detach its endpoints, and run `{replace}`"

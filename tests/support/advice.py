@@ -2,7 +2,9 @@
 
 import re
 import shutil
+import tempfile
 from contextlib import closing, contextmanager
+from pathlib import Path
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
@@ -143,3 +145,36 @@ def _status(host, test, seconds):
         error.add_note("".join(texts[-1:]))
         raise
     return test(texts[-1])
+
+
+def recreate_as_advised(host, advice, edit=None):
+    """Follow the advice to recreate a network, detaching its endpoints on all hosts. Return the new network.
+
+    ``edit`` changes the text of the network's table, if the advice gives no keys to set or delete.
+    """
+    export, *keys, replace = re.findall("`(.*?)`", advice[advice.index("recreate the network: ") :])
+    name = re.search(r"network rm (\S+)", replace)[1]
+    with tempfile.TemporaryDirectory(dir=host.dir) as folder:
+        run(host, f"cd {folder}; {export}")
+        (file,) = Path(folder).iterdir()
+        before, heading, rest = file.read_text().partition(f"[network.{name}]\n")
+        table, gap, after = rest.partition("\n\n")
+        for text in keys:
+            key, _, value = text.partition(" = ")
+            table = re.sub(f"(?m)^{key} = .*\n?", "", table)
+            if value:
+                table = f"{text}\n{table}"
+        file.write_text(before + heading + (edit(table) if edit else table) + gap + after)
+        hosts = {each.name: each for each in host.lab.hosts}
+        for endpoint in host.get("endpoints", network=name):
+            hosts[endpoint["host"]].json("detach", name, "--endpoint", endpoint["id"])
+        wait_for(f"{name} has no endpoints", 60, lambda: not host.get("endpoints", network=name))
+        run(host, f"cd {folder}; {replace}")
+    new = host.get("networks", name)
+    for other in (each for each in hosts.values() if each.alive):
+        wait_for(
+            f"{other.name} knows the new {name}",
+            60,
+            lambda other=other: new["id"] in [each["id"] for each in other.get("networks")],
+        )
+    return new

@@ -157,10 +157,9 @@ async def _check_may_join(cluster: Cluster, nic: Nic, device: Nic) -> None:
             f"{nic.name} cannot be a port of {device.name}: "
             f"it is the parent of endpoints of {', '.join(using)}"
         )
-        hint = (
-            "detach them first, and recreate those networks with "
-            f"{shell.quote_command('--parent', device.name)}"
-        )
+        hint = shell.recreate_advice(using[0], f'set `parent = "{device.name}"`')
+        if using[1:]:
+            hint += f"; do the same for {', '.join(using[1:])}"
         raise Conflict(f"{what}; nothing was changed", hint)
     in_kernel_thread = cluster.reconciler.in_kernel_thread
     sharing = cluster.kernel.bridging.macvlans_and_ipvlans

@@ -40,7 +40,8 @@ def update_lost_record_alarms(cluster: Cluster, adoption: AdoptionState) -> None
     kept = KEPT(
         "containers run on networks or subnets that no host has a record of "
         f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
-        "start a host that knows these networks, or stop the containers and then recreate the networks",
+        "start a host that knows these networks, or stop the containers and then recreate the networks; "
+        "to restore their policy and services too, apply an earlier meshctl export",
     )
     cluster.alarms.update(KEPT, kept if cluster.kept else None)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.core.state.networks.conflicts import NetworkConflict, find_conflicts, lan_conflicts
 from meshd.model import Network, NetworkId, text_first
@@ -26,7 +27,8 @@ class ConflictWatch:
             return
         self._compared = dict(cluster.networks)
         apart = self._describe(find_conflicts(cluster.networks))
-        hint = "remove one network of each pair, and recreate it without --subnet and --vni"
+        advice = shell.recreate_advice("NAME", "delete `subnets`, `gateways` and `vni`")
+        hint = f"for one network of each pair, {advice}"
         alarm = RIVALS(f"conflicting networks that cannot be used on the same host: {apart}", hint)
         self._cluster.alarms.update(RIVALS, alarm if apart else None)
         twice = self._describe(lan_conflicts(cluster.networks))

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import ip_address, ip_interface, ip_network
 
+from meshd import shell
 from meshd.core.plan.host.parents import ParentInterface, ParentRequest, parent_problems
 from meshd.core.plan.source_routing import has_default_route
 from meshd.core.state.addresses.layout import Ip, parse_address
@@ -34,7 +35,12 @@ async def parent_mtu_limit(cluster: Cluster, parent: ParentInterface) -> int | N
 
 
 def gateway_warnings(
-    network: Network, parent: ParentInterface, routers: Sequence[Ip], *, defaults: Sequence[str] = ()
+    network: Network,
+    parent: ParentInterface,
+    routers: Sequence[Ip],
+    *,
+    defaults: Sequence[str] = (),
+    is_new: bool = False,
 ) -> Iterator[str]:
     """Warn of a LAN network's gateways that this host contradicts, or among ``defaults`` cannot confirm."""
     if not has_default_route(network) or is_ipvlan_l3(network):
@@ -43,7 +49,10 @@ def gateway_warnings(
         gateway = ip_address(subnet.gateway)
         known = [router for router in routers if router in ip_network(subnet.cidr)]
         subject = f"the gateway {gateway} of network {network.name}"
-        remedy = "recreate the network with the router's address as --gateway"
+        if is_new:  # it has no policy or services to lose yet
+            remedy = "recreate the network with the router's address as --gateway"
+        else:
+            remedy = shell.recreate_advice(network.name, f"replace {gateway} with the router's address")
         if known and gateway not in known:
             yield f"{subject} is not this host's router {known[0]}: unless it is a router too, {remedy}"
         elif not network.host_access and gateway in (ip_interface(text).ip for text in parent.addresses):
@@ -64,7 +73,7 @@ async def creation_warnings(cluster: Cluster, network: Network, request: Network
     parent, routers = await read_parent(cluster, parent_of(network))
     given = {str(parse_address(text)) for text in request.gateways}
     defaults = [subnet.gateway for subnet in network.subnets if subnet.gateway not in given]
-    warnings = [*gateway_warnings(network, parent, routers, defaults=defaults)]
+    warnings = [*gateway_warnings(network, parent, routers, defaults=defaults, is_new=True)]
     if not parent.missing:  # it may be a VLAN that meshd creates, or exist only on other hosts
         for problem, hint in parent_problems(ParentRequest(network, parent, (), occupied=False)):
             warnings.append(f"this host cannot use {network.name}: parent {parent.name} {problem}; {hint}")

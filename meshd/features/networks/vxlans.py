@@ -5,6 +5,7 @@ New networks avoid their VNIs. If such a device conflicts with a network, the at
 
 import errno
 
+from meshd import shell
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.errors import Conflict, KernelError
 from meshd.model import Network
@@ -41,13 +42,14 @@ async def explain_vxlan_error(
     if error.hint:
         return error  # the error already explains that another program's device has the same name
     if error.errno == errno.EEXIST:
+        advice = shell.recreate_advice(network.name, "delete `vni`")
         here = filter(None, map(cluster.networks.get, cluster.endpoints.networks_of(cluster.me)))
         rivals = [one.name for one in here if one.vni == network.vni and one != network]
         if rivals:
             return Conflict(
                 f"vni {network.vni} is used by both network {network.name} and network {rivals[0]}, which "
                 "is already on this host: they were created on hosts that could not reach each other",
-                "remove one of the two networks, and recreate it without --vni",
+                advice,
             )
         culprits = [
             one.name
@@ -58,7 +60,7 @@ async def explain_vxlan_error(
         holder = f"device {culprits[0]} of this host" if culprits else moved
         return Conflict(
             f"vni {network.vni} of network {network.name} is in use on UDP port {port}, by {holder}",
-            "delete that device, or recreate the network with another --vni",
+            f"delete that device, or {advice}",
         )
     if error.errno == errno.EADDRINUSE:
         names = [one.name for one in await _vxlans_on_our_port(cluster, encrypted=encrypted)]

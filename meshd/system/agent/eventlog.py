@@ -8,6 +8,7 @@ from typing import get_args
 import structlog
 import trio
 
+from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.core.node import NodeEvent, SessionRenewed
 from meshd.core.plan import names
@@ -194,7 +195,7 @@ class ClusterEventReporter:
                 "because of old or cloned state; these addresses are no longer allocated, "
                 "but existing endpoints keep theirs"
             )
-            alarm = QUARANTINE(text, "to use them again, remove and recreate the network", subject=grants)
+            alarm = QUARANTINE(text, f"to use them again, {shell.recreate_advice(name)}", subject=grants)
             cluster.alarms.report(alarm, event=False)
             self._publish(
                 "conflict", alarm=QUARANTINE.code, network=name, hosts=[one, other], text=alarm.text

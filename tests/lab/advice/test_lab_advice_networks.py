@@ -11,7 +11,7 @@ from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab.labtools import reinstall
-from tests.support.advice import ends, flows, printed, reattach, run
+from tests.support.advice import ends, flows, printed, reattach, recreate_as_advised, run
 from tests.support.lab_lan import YARD
 from tests.support.sockets import Server, ask
 
@@ -41,9 +41,8 @@ def create_twice(operator, *options):
 @pytest.mark.remedy("rival-networks")
 def test_one_of_two_networks_with_the_same_subnet_is_recreated(operator):
     one, two, red, green = create_twice(operator, "--subnet", "10.2.0.0/24", "--vni", "5000")
-    printed(two, "conflicting networks .* remove one network of each pair, and recreate it without --subnet")
-    run(two, f"meshctl detach green --endpoint {green.name}; meshctl network rm green")
-    run(two, "meshctl network create green")
+    advice = printed(two, "conflicting networks .* for one network of each pair, (.*)")
+    recreate_as_advised(two, advice.replace("NAME", "green"))
     for host in (one, two):
         ends(host)
     flows(reattach(green, network="green"), operator.attach(one, "web", network="green"))

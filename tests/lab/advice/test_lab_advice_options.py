@@ -1,7 +1,6 @@
 """The advice of `network create`, `doctor` and `trace` to recreate a network with another option."""
 
 import json
-import re
 import subprocess
 import sys
 
@@ -10,9 +9,9 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
-from tests.lab.labtools import Attached
-from tests.support.advice import findings, run
+from tests.support.advice import findings, flows, reattach, recreate_as_advised, run
 from tests.support.lab_lan import GATEWAY, GATEWAY6
+from tests.support.safety import promise
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -63,25 +62,10 @@ def trace(host, *arguments):
     return json.loads(host.meshctl("--json", "trace", *arguments).stdout)
 
 
-def recreate(containers, original, advice):
+def recreate(containers, advice):
     """Follow the advice to recreate the network blue, and return its containers."""
-    remove, added = re.search(r"run `(.*)`, and create it again with `(.*)` added", advice).groups()
-    host = containers[0].host
-    for each in containers:
-        run(each.host, f"meshctl detach blue --endpoint {each.name}")
-    wait_for("blue has no endpoints", 60, lambda: not host.get("endpoints", network="blue"))
-    run(host, f"{remove}; meshctl network create blue {original} {added}")
-    id_ = host.get("networks", "blue")["id"]
-    other = containers[1].host
-    wait_for(
-        "the other host knows the new blue", 60, lambda: id_ in [each["id"] for each in other.get("networks")]
-    )
-    return [
-        Attached(
-            each.host, each.ns, each.host.json("attach", "blue", "--netns", each.ns, "--name", each.name)
-        )
-        for each in containers
-    ]
+    recreate_as_advised(containers[0].host, advice)
+    return [reattach(each) for each in containers]
 
 
 @pytest.mark.long
@@ -92,7 +76,7 @@ def test_multicast_crosses_hosts_after_the_remedy(operator):
     wait_for("host1 knows db", 60, lambda: len(one.get("endpoints")) == 2)
     groups = ("239.1.2.3", "255.255.255.255", "10.1.0.255", "ff05::7")
     (advice,) = {trace(one, "web", group)["remedy"] for group in groups}
-    web, db = recreate(containers, original, advice)
+    web, db = recreate(containers, advice)
     for group in groups:
         assert trace(one, "web", group, "--port", "7600", "--udp")["ok"]
         wait_until_found(web, db, group)
@@ -101,7 +85,8 @@ def test_multicast_crosses_hosts_after_the_remedy(operator):
 @pytest.mark.long
 @pytest.mark.parametrize("address", ["10.1.0.200/24", "fd00:1::200/64"])
 def test_a_second_address_works_after_the_remedy(operator, address):
-    one, two = operator.hosts(2, "--subnet", "10.1.0.0/24", "--subnet", "fd00:1::/64")
+    options = "--subnet 10.1.0.0/24 --subnet fd00:1::/64 --opt default-route=no"
+    one, two = operator.hosts(2, *options.split())
     containers = [operator.attach(one, "web"), operator.attach(two, "db")]
     ip = address.partition("/")[0]
     add = f"address add {address} dev eth0" + " nodad" * (":" in ip)
@@ -112,10 +97,48 @@ def test_a_second_address_works_after_the_remedy(operator, address):
     if ":" not in ip:
         wires.batch(containers[1].ns, [f"route add {containers[0].v4} dev eth0 src {ip}"])
         assert trace(two, "db", "web")["verdict"].endswith(f"--opt vip={ip}")
-    web, db = recreate(containers, "", advice)
+    web, db = recreate(containers, advice)
     wires.batch(db.ns, [add])
     wait_for("web reaches the address", 60, lambda: ping(web.ns, ip).received > 0)
     assert trace(one, "web", ip)["ok"]
+    assert one.get("networks", "blue")["options"]["default-route"] == "no"
+
+
+CONTENTS = """
+meshctl service create blue api --select role=db --port 80:8000 -p 8080:80 --affinity --spread \\
+    --check http:/up --check-timeout 3s --https api.example.com
+meshctl policy isolate blue --select db --reject
+meshctl policy isolate blue --select api --egress --audit
+meshctl policy allow blue --from web --to db --port icmp --port 8000-8010
+meshctl policy allow blue --from db --to internet --except 192.0.2.0/24
+"""
+
+
+@pytest.mark.long
+def test_policy_and_services_survive_the_advised_recreation(operator):
+    one, two = operator.hosts(2)
+    containers = [operator.attach(one, "web"), operator.attach(two, "db"), operator.attach(one, "cache")]
+    wait_for("host1 knows db", 60, lambda: len(one.get("endpoints")) == 3)
+    run(one, CONTENTS)
+    before = run(one, "meshctl export")
+    web, db, cache = recreate(containers, trace(one, "web", "239.1.2.3")["remedy"])
+    assert run(one, "meshctl export") == before.replace("mtu =", "broadcast = true\nmtu =")
+    flows(web, db)
+    with promise("an isolated endpoint gets only what a rule allows"):
+        assert not ping(cache.ns, db.v4).received
+
+
+@pytest.mark.long
+def test_the_commands_that_rm_prints_restore_policy_and_services(operator):
+    create = ("--subnet", "10.1.0.0/24", "--vni", "5000")
+    (host,) = operator.hosts(1, *create)
+    run(host, CONTENTS)
+    before = run(host, "meshctl export")
+    _, *notes = host.meshctl("network", "rm", "blue").stderr.splitlines()
+    host.json("network", "create", "blue", *create)
+    assert run(host, "meshctl export") != before
+    run(host, "\n".join(line.removeprefix("note:") for line in notes))
+    assert run(host, "meshctl export") == before
 
 
 def test_a_lan_network_gets_the_router_that_doctor_advises(operator):
@@ -123,6 +146,8 @@ def test_a_lan_network_gets_the_router_that_doctor_advises(operator):
     run(host, f"meshctl network create blue {LAN}")
     (finding,) = findings(host, "gateway")
     assert f"router {GATEWAY}" in finding["detail"]
+    recreate_as_advised(host, finding["detail"], lambda table: table.replace('"192.0.2.1"', f'"{GATEWAY}"'))
+    assert not findings(host, "gateway")
     run(host, f"meshctl network rm blue; meshctl network create blue {LAN} --subnet 2001:db8::/64")
     assert host.get("networks", "blue")["gateways"] == [GATEWAY, GATEWAY6]
     assert not findings(host, "gateway")

@@ -10,7 +10,7 @@ from meshctl.lab import daemon, wires
 from meshctl.lab.host import wait_for
 from meshd.core.swim.local_member import NEWCOMER_S
 from tests.lab.labtools import lose_state, put_back, reinstall
-from tests.support.advice import ends, flows, printed, reattach, run
+from tests.support.advice import ends, flows, printed, reattach, recreate_as_advised, run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -204,11 +204,9 @@ def test_an_address_that_was_granted_twice_is_usable_after_the_network_is_recrea
     wait_for("host1 grants the address again", 150, lambda: not three.meshctl(*attach).returncode)
     two.start()
     for host in hosts:
-        printed(host, "gave it to both .* remove and recreate the network")
-    for host, name in zip(hosts, ("web", "db", "twin"), strict=True):
-        run(host, f"meshctl detach blue --endpoint {name}")
-    wait_for("blue is removed", 60, lambda: not one.meshctl("network", "rm", "blue").returncode)
-    run(one, "meshctl network create blue --subnet 10.1.0.0/24")
+        advice = printed(host, "gave it to both .* to use them again, (.*)")
+    ends(one, "a peer holds newer records")  # until then, host1 creates no network
+    recreate_as_advised(one, advice)
     run(one, "systemctl restart meshd")  # the grants are still on its disk
     two.wait_network("blue")
     for host in hosts:

@@ -374,7 +374,7 @@ def test_a_vni_or_port_that_a_stranger_has_is_stepped_over_or_refused_by_name(
             assert refused.returncode == 1
             assert "vni 7777" in refused.stderr
             assert "device vx-other" in refused.stderr
-            assert "--vni" in refused.stderr
+            assert "delete `vni`" in refused.stderr
         second.wait_in_sync()
         clash = second.meshctl("network", "create", "other", "--vni", "7778")
         assert clash.returncode == 0

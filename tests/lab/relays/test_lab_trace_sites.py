@@ -49,7 +49,7 @@ def test_a_jumbo_network_works_at_home_with_the_advised_mtu(tmp_path):
         for command in (("ping", server.name), ("trace", "app", "web", "--port", "8000")):
             found, problems = diagnosis(home, *command)
             assert (found["ok"], [*problems]) == (True, ["mtu"]), found
-        (mtu,) = re.findall(r"recreate the network with --mtu (\d+)", problems["mtu"]["remedy"])
+        (mtu,) = re.findall(r"meshctl export .* set `mtu = (\d+)`", problems["mtu"]["remedy"])
         server.json("network", "create", "red", "--encrypted", "--mtu", mtu)
         talk(site.attach(home, "red", "app2"), site.attach(server, "red", "web2"))
         assert not diagnosis(home, "trace", "app2", "web2")[1]

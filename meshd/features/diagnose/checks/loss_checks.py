@@ -152,7 +152,7 @@ def _smaller_mtu_advice(path: PathEvidence, limit: int) -> str:
     excess = path.mtu + path.overhead - min(limit, *measured)
     if path.wireguard_port:
         excess += -excess % PADDED_TO  # round up, because WireGuard pads its packets
-    return f"recreate the network with --mtu {path.mtu - excess}"
+    return shell.recreate_advice(path.network, f"set `mtu = {path.mtu - excess}`")
 
 
 def _rate_limited_nics(path: PathEvidence) -> list[tuple[FaultLocation, Device]]:

@@ -2,12 +2,13 @@
 
 from collections.abc import Iterator
 
+from meshd import shell
 from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.plan.source_routing import has_default_route
 from meshd.core.state.networks.lan import is_ipvlan_l3
 from meshd.features.diagnose.facts import Step
 from meshd.features.diagnose.faults import Cause, Fault, Finding, VerdictSummary
-from meshd.features.diagnose.trace.targets import ResolvedTrace, recreate_advice
+from meshd.features.diagnose.trace.targets import ResolvedTrace
 from meshd.model import NetworkId
 
 
@@ -24,7 +25,8 @@ def diagnose(trace: ResolvedTrace, network_id: NetworkId) -> Iterator[Finding]:
     elif network.driver == "overlay" and not network.broadcast:
         summary = f"network {network.name} lacks --broadcast, so {traffic} stays on {source.host_name}"
         if len(+trace.cluster.endpoints.count_by_host(network_id)) > 1:
-            yield Fault(Cause.RULES, summary, "", recreate_advice(network, "--broadcast"))
+            advice = shell.recreate_advice(network.name, "set `broadcast = true`")
+            yield Fault(Cause.RULES, summary, "", advice)
         summary += ", which has all of its endpoints"
     if trace.family == 4 and not has_default_route(network):  # IPv6 has a multicast route on every interface
         detail = f"network {network.name} gives {source.name} no default route for {traffic} to follow"

@@ -1,5 +1,6 @@
 """Resolves the two arguments of a trace, once, into the ``ResolvedTrace`` that all later stages work on."""
 
+import json
 import time
 from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
@@ -18,6 +19,7 @@ from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.labels import Labels
 from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.core.state.networks import vips
+from meshd.core.state.networks.lan import user_options
 from meshd.core.swim.members import State
 from meshd.errors import Conflict, NotFound
 from meshd.features.diagnose.checks.host_checks import AWAY
@@ -536,17 +538,12 @@ def second_address_warning(network: Network, ip: bytes) -> Step | None:
     if is_reserved or not meshd_assigns_all_addresses(network) or not network_contains_ip(network, ip):
         return None
     listed = ",".join(filter(None, (network.options.get(vips.OPTION), address)))
-    subnets = " ".join(f"--subnet {subnet.cidr}" for subnet in network.subnets)
+    options = user_options(network) | {vips.OPTION: listed}
+    table = ", ".join(f"{key} = {json.dumps(value)}" for key, value in sorted(options.items()))
     detail = f"if a container has added {address} itself, as keepalived does, meshd drops its packets"
     return Step(
-        "vip", "warn", detail, "", recreate_advice(network, f"{subnets} --opt {vips.OPTION}={listed}")
+        "vip", "warn", detail, "", shell.recreate_advice(network.name, f"set `options = {{ {table} }}`")
     )
-
-
-def recreate_advice(network: Network, options: str) -> str:
-    """Say how to give a network an option, which cannot change after its creation."""
-    remove = shell.meshctl("network", "rm", network.name)
-    return f"detach the network's containers, run `{remove}`, and create it again with `{options}` added"
 
 
 def meshd_assigns_all_addresses(network: Network | None) -> bool:

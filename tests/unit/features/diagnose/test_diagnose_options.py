@@ -9,6 +9,7 @@ from meshd.features.diagnose.facts import Route
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
+from meshd.shell import recreate_advice
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 from tests.unit.features.diagnose.asking import ends, trace
@@ -32,7 +33,7 @@ async def test_a_group_on_several_hosts_needs_broadcast(group, internal):
     found = await trace(host, TraceRequest("node1", group))
     assert not found.ok
     assert "lacks --broadcast" in found.verdict
-    assert "`--broadcast` added" in found.remedy
+    assert found.remedy == recreate_advice("blue", "set `broadcast = true`")
     assert not (await ends(host, "node1", group)).local  # meshctl sends no probes
 
 
@@ -65,14 +66,14 @@ def test_a_route_without_a_device_is_described_in_whole_words():
 @pytest.mark.parametrize(
     "options, address, advised",
     [
-        ({}, "10.1.0.200", "vip=10.1.0.200"),
-        ({}, "fd01::200", "vip=fd01::200"),
-        ({"vip": "10.1.0.240/30"}, "10.1.0.200", "vip=10.1.0.240/30,10.1.0.200"),
+        ({}, "10.1.0.200", "10.1.0.200"),
+        ({}, "fd01::200", "fd01::200"),
+        ({"vip": "10.1.0.240/30"}, "10.1.0.200", "10.1.0.240/30,10.1.0.200"),
     ],
 )
 async def test_an_unknown_address_at_either_end_needs_vip(options, address, advised):
     host = await cluster(options=options)
-    advice = f"`--subnet 10.1.0.0/24 --subnet fd01::/64 --opt {advised}` added"
+    advice = recreate_advice("blue", f'set `options = {{ vip = "{advised}" }}`')
     assert (await trace(host, TraceRequest("node1", address))).steps[-1].remedy.endswith(advice)
     with pytest.raises(NotFound) as error:
         await ends(host, address, "node1")
@@ -83,4 +84,4 @@ async def test_an_unknown_address_at_either_end_needs_vip(options, address, advi
 async def test_vip_is_not_advised_for_a_source_that_has_it_or_cannot_have_it(address):
     with pytest.raises(NotFound) as error:
         await ends(await cluster(options={"vip": "10.1.0.200"}), address, "node1")
-    assert "vip=" not in error.value.hint
+    assert "vip =" not in error.value.hint

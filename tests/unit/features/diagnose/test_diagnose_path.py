@@ -19,6 +19,7 @@ from meshd.features.diagnose.facts import (
     Step,
     Survey,
 )
+from meshd.shell import recreate_advice
 from tests.unit.features.diagnose.asking import judge, judge_hosts
 
 WEB = End("web", "10.1.0.2", "aa", "02:01", "h1", "host1")
@@ -421,7 +422,7 @@ def test_there_is_no_step_for_what_is_not_known_or_not_on_the_way(path, steps):
          "firewall: wrong host1", "accept UDP 17947 before it"),
         (broken(there={"answer": "silent"}, port=80), "answer: wrong host2", "output and input chains"),
         (broken(there={"answer": "refused"}, port=80), "port: wrong host2", "and not on 127.0.0.1"),
-        (broken(there={"carried": 1499}), "mtu: wrong host2", "--mtu 1449"),
+        (broken(there={"carried": 1499}), "mtu: wrong host2", recreate_advice("blue", "set `mtu = 1449`")),
     ],
 )  # fmt: skip
 def test_one_fault_makes_one_step_wrong(path, step, remedy):

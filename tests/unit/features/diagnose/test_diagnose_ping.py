@@ -26,7 +26,7 @@ def ping(here, there, **more):
 )
 def test_the_advised_mtu_fits_both_directions_and_wireguards_padding(more, mtu):
     found = ping(HostEvidence(carried=1404), HostEvidence(carried=1400), **more)
-    assert {step.remedy.split()[-1] for step in found.steps if step.step == "mtu"} == {str(mtu)}
+    assert {f"set `mtu = {mtu}`" in step.remedy for step in found.steps if step.step == "mtu"} == {True}
 
 
 @pytest.mark.parametrize(
