@@ -110,7 +110,7 @@ def publish(home, network, ports, **more):
 
 @pytest.mark.parametrize("part", ["none", "has the address", "can hold the LAN address"])
 async def test_a_service_on_one_address_alarms_only_the_hosts_that_have_a_part_in_it(home, part):
-    blue = await create_network(home.server, NetworkRequest("blue"))
+    blue = await create_network(home.server, NetworkRequest("blue", options={"encrypted": "no"}))
     await attach(home.server, AttachRequest("blue", Netns(1)))
     home.describe(home.host, hidden=False)
     ports = publish(home, blue, "192.168.1.50:80:80/tcp", lan_addresses=("192.168.1.50",))
@@ -126,7 +126,7 @@ async def test_a_service_on_one_address_alarms_only_the_hosts_that_have_a_part_i
 async def test_a_service_published_from_another_sites_plain_overlay_alarms_only_a_server(
     home, calls_the_other
 ):
-    blue = await create_network(home.server, NetworkRequest("blue"))
+    blue = await create_network(home.server, NetworkRequest("blue", options={"encrypted": "no"}))
     await attach(home.server, AttachRequest("blue", Netns(1)))
     publish(home, blue, "80:80/tcp")
     for each in (home.host, home.server):
