@@ -166,3 +166,4 @@ class DockerNetwork(Extensible, frozen=True, array_like=True, gc=False):
     ours: bool = True  # true if meshd's IPAM driver assigns the addresses, false if Docker's does
     # Addresses that Docker reserves for uses other than containers (--aux-address).
     aux_ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=256)] = ()
+    internal: bool = False  # Docker's network is --internal. Earlier versions did not store this

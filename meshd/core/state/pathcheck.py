@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from meshd import shell
 from meshd.config import MTU_DEFAULT, MTU_HOSTS_NAMED, MTU_MIN_V6
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.encrypted import (
@@ -131,12 +132,14 @@ def find_mtu_mismatches(
         needed = needs(worst)
         takers = "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
         room = direct_path_limit(worst, mine.vtep, least).room
-        fitting = f"--mtu {room}" + (" and without IPv6" if has_ipv6(worst) and room < MTU_MIN_V6 else "")
+        edit = f"set `mtu = {room}`"
+        if has_ipv6(worst) and room < MTU_MIN_V6:
+            edit += " and delete all IPv6 addresses"
         effect = _effect_beyond_tcp(limit, worst)
         text = (
             f"the path from {here} to {there} carries {carried} bytes, but network {worst.name} needs "
             f"{needed} (mtu {worst.mtu} and {needed - worst.mtu} for {takers}): TCP is clamped to fit, but "
-            f"{effect}; raise the path's MTU, or recreate the network with {fitting}"
+            f"{effect}; raise the path's MTU, or {shell.recreate_advice(worst.name, edit)}"
         )
         found.append(MtuMismatch("narrow", (here, there), carried, needed, text))
     return found

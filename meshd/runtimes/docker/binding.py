@@ -109,7 +109,14 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
         if item.id == binding.network:
             return item
     for item in networks.live(tables):
-        if networks.settings_from_record(item).name == binding.name and _has_subnets(item, binding.subnets):
+        facts = networks.settings_from_record(item)
+        if facts.name == binding.name and _has_subnets(item, binding.subnets):
+            if binding.internal and not facts.internal:
+                raise NotFound(
+                    f"network {binding.name} was removed, and the new one is not internal, but this Docker "
+                    "network is",
+                    "to replace the Docker network, run: meshctl docker sync",
+                )
             return item
     if twins.merge_target(tables, binding.network) is not None:
         raise NotFound(
@@ -300,7 +307,15 @@ async def _store_binding(
     subnets = wanted.subnets or facts.subnets
     network = b"" if request else item.id
     binding = DockerNetwork(
-        wanted.docker_id, network, facts.name, subnets, request, aux, wanted.ours, tuple(kept)
+        wanted.docker_id,
+        network,
+        facts.name,
+        subnets,
+        request,
+        aux,
+        wanted.ours,
+        tuple(kept),
+        wanted.internal,
     )
     key = _binding_record_key(wanted.docker_id)
     before = cluster.store.get(*key)

@@ -17,7 +17,7 @@ from tests.lab import wireguard
 from tests.lab.advice.breakages import nft
 from tests.lab.advice.site import Site, advised
 from tests.lab.labtools import reinstall
-from tests.support.advice import NOTICED_S, findings, new_site, printed, run, shown
+from tests.support.advice import NOTICED_S, findings, new_site, printed, recreate_as_advised, run, shown
 from tests.support.sockets import Server, socket_in
 
 pytestmark = pytest.mark.long
@@ -221,21 +221,17 @@ def test_a_network_with_the_printed_mtu_carries_full_size_packets(own_site):
     limits = "ip length > 1400 drop; ip daddr 192.0.2.2 ip length > 1380 drop"
     site.run(nft("lan", "bridge", "forward", limits, "").script, check=True)
     run(one, "meshctl reload")  # measures the paths again
-    flags = printed(one, r"to host2 carries 1380 .* recreate the network with (--mtu \d+)")
-    printed(two, f"(to host1 carries 1400 .* {flags}\n)")
-    assert flags in shown(two, "meshctl ping host1")
+    advice = printed(one, r"to host2 carries 1380 .* (recreate the network: .*)")
+    printed(two, f"to host1 carries 1400 .* {re.escape(advice)}")
+    assert advice in shown(two, "meshctl ping host1")
     assert not site.flows("web db")
     ends = {"web": one, "near": one, "db": two}
-    for name, host in ends.items():
-        run(host, f"meshctl detach blue --netns /run/netns/{site.enter[name][-1]}")
-    wait_for("it is removed", NOTICED_S, lambda: not one.meshctl("network", "rm", "blue").returncode)
-    run(one, f"meshctl network create narrow {flags}")
-    two.wait_network("narrow")
+    mtu = recreate_as_advised(one, advice)["mtu"]
     made = {
-        name: host.json("attach", "narrow", "--netns", f"/run/netns/{site.enter[name][-1]}")
+        name: host.json("attach", "blue", "--netns", f"/run/netns/{site.enter[name][-1]}")
         for name, host in ends.items()
     }
-    probe = f"ping -M do -s {int(flags.split()[1]) - 28} -c 1 -W 1 {made['db']['ips'][0].partition('/')[0]}"
+    probe = f"ping -M do -s {mtu - 28} -c 1 -W 1 {made['db']['ips'][0].partition('/')[0]}"
     wait_for("traffic flows", NOTICED_S, lambda: not site.shell("web", probe).returncode)
     wait_for("the warning ends", NOTICED_S, lambda: "carries" not in one.meshctl("status").stdout)
 

@@ -287,7 +287,7 @@ def test_status_reports_the_ipv6_packets_that_cannot_cross_and_its_remedy_works(
     one, two, _ = lab.hosts
     flows4, flows6 = ([flow for flow in flows if flow.ipv6 == ipv6] for ipv6 in (False, True))
     with narrow(scene, NARROW, fragments=False):
-        said = r"network encrypted .* IPv6 packets of more than (\d+) bytes are lost.* --mtu (\d+) and without IPv6"
+        said = r"network encrypted .* IPv6 packets of more than (\d+) bytes are lost.* `mtu = (\d+)` and delete all IPv6"
         room, advised = re.search(said, one.meshctl("status").stdout).groups()
         assert lost_sizes(flows, "tcp") == {}
         lost = lost_sizes(flows4, "udp", learning=True)

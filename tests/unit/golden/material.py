@@ -347,6 +347,9 @@ LOCAL_ITEMS: dict[str, Item] = {
         Kind.DOCKER_NETWORK, B, Version(0, 0, A),
         DockerNetwork("facade" * 10, NET, "blue", (Subnet("10.128.0.0/20", "10.128.0.1"),), "", (5,), True, (V4,)),
     ),
+    "docker-network-internal": Item(
+        Kind.DOCKER_NETWORK, END, Version(0, 0, A), DockerNetwork("decade" * 10, NET, "blue", (), internal=True),
+    ),
     "confirmed": Item(Kind.CONFIRMED, b"\xf1" * 16, Version(0, 0, A), Confirmed(NET)),
     "attachment": Item(
         Kind.ATTACHMENT, END, Version(1, 1, A),

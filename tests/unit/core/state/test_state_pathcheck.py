@@ -53,21 +53,23 @@ def test_low_path_mtu_is_reported_with_both_hosts_and_sizes():
     assert found.text == (
         "the path from host1 to host3 carries 1499 bytes, but network blue needs 1500 (mtu 1450 and 50 for "
         "VXLAN): TCP is clamped to fit, but a large UDP datagram may be lost until its sender has adapted; "
-        "raise the path's MTU, or recreate the network with --mtu 1449"
+        "raise the path's MTU, or recreate the network: run `meshctl export > exported.toml`, "
+        "set `mtu = 1449` under [network.blue] in that file, detach its endpoints, "
+        "and run `meshctl network rm blue && meshctl apply -f exported.toml`"
     )
 
 
 @pytest.mark.parametrize(
     ("carried", "v6", "remedy"),
     [
-        (1330, True, "recreate the network with --mtu 1280"),
-        (1329, True, "recreate the network with --mtu 1279 and without IPv6"),
-        (1280, False, "recreate the network with --mtu 1230"),
+        (1330, True, "set `mtu = 1280` under"),
+        (1329, True, "set `mtu = 1279` and delete all IPv6 addresses under"),
+        (1280, False, "set `mtu = 1230` under"),
     ],
 )
 def test_mtu_advice_proposes_only_valid_network_settings(carried, v6, remedy):
     (found,) = check(paths=(carried, 1500), networks=(network(v6=v6),))
-    assert found.text.endswith(remedy)
+    assert remedy in found.text
 
 
 def test_a_dsl_line_to_a_host_behind_nat_is_reported_only_if_it_drops_fragments():
@@ -83,7 +85,7 @@ def test_path_mtu_check_includes_wireguard_overhead_for_encrypted_networks():
     assert check(networks=(network(mtu=1400), encrypted)) == []
     (found,) = check(paths=(1499, 1500), networks=(network(mtu=1400), encrypted))
     assert "network red needs 1500 (mtu 1370 and 130 for VXLAN and WireGuard)" in found.text
-    assert found.text.endswith("--mtu 1354")
+    assert "set `mtu = 1354` under" in found.text
 
 
 @pytest.mark.parametrize(
@@ -107,7 +109,7 @@ def test_ipv4_loss_is_reported_when_a_path_below_1280_bytes_drops_fragments():
 def test_ipv6_loss_is_reported_on_a_low_mtu_ipv6_underlay_despite_fragment_support():
     (found,) = check(paths=(1340, 9000), networks=(network(v6=True),), v6=True)
     assert "IPv6 packets of more than 1270 bytes are lost" in found.text
-    assert found.text.endswith("--mtu 1270 and without IPv6")
+    assert "set `mtu = 1270` and delete all IPv6 addresses" in found.text
 
 
 def test_ipv6_underlay_needs_twenty_more_bytes_of_path_mtu():
@@ -169,4 +171,4 @@ def test_mtu_findings_are_independent_of_host_and_network_order():
 
 
 def test_advised_mtu_fits_the_path_with_the_lowest_mtu():
-    assert [each.text.split()[-1] for each in check(paths=(1400, 1300))] == ["1250", "1250"]
+    assert ["`mtu = 1250`" in each.text for each in check(paths=(1400, 1300))] == [True, True]

@@ -78,7 +78,7 @@ async def test_both_ends_of_a_path_advise_the_mtu_of_its_narrower_direction(nurs
     await trio.sleep(30)
     for host in world.hosts:
         (line,) = host.features.hosts.mtu_watch.lines()
-        assert line.endswith("--mtu 1350")
+        assert "set `mtu = 1350` under" in line
         assert [each["kind"] for each in host.events.recent() if "mtu" in each["kind"]] == ["mtu-mismatch"]
 
 

@@ -86,3 +86,14 @@ async def test_aux_addresses_are_reserved_on_the_new_network_for_all_hosts():
         reserve_all_aux_addresses(one.cluster)
     await one.well("NetworkDriver.DeleteNetwork", {"NetworkID": NET})
     assert free_counts(one.cluster) == {}
+
+
+async def test_an_internal_docker_network_follows_only_an_internal_network():
+    engine = Engine(World().hosts[0])
+    await blue(engine.cluster, internal=True)
+    assert await engine.create(options=NAME, ipam=NAME, **{"com.docker.network.internal": True}) == {}
+    await recreate(engine.cluster)
+    refusal = await engine.refused("IpamDriver.RequestAddress", {"PoolID": engine.pools[NET, 4]})
+    assert "the new one is not internal" in refusal
+    await recreate(engine.cluster, internal=True)
+    assert "Err" not in await engine.run()
