@@ -51,23 +51,27 @@ def by_processor(pair: Pair, encrypting: Sequence[int]) -> float:
     return received * 8 / 1e9 / (used() - before)
 
 
+def attach_pair(lab: Lab, network: str, *flags: str) -> tuple[str, str, str]:
+    """Create a network with a container on each host. Return both namespaces, and the second one's address."""
+    lab.hosts[0].json("network", "create", network, *flags)
+    lab.hosts[1].wait_network(network)
+    spaces = [lab.container(f"{network}-{host.name}") for host in lab.hosts]
+    ends = [host.json("attach", network, "--netns", ns) for host, ns in zip(lab.hosts, spaces, strict=True)]
+    return spaces[0], spaces[1], ends[1]["ips"][0].partition("/")[0]
+
+
 def measure(lab: Lab, encrypting: Sequence[int], rounds: int) -> None:
     """Attach a container on each host, and compare."""
     set_netfilter(lab, on=True)
     first, second = lab.hosts
-    first.json("network", "create", "blue", "--opt", "encrypted=yes")
-    second.wait_network("blue")
-    ends = []
-    for host in lab.hosts:
-        ns = lab.container(host.name)
-        ends.append(
-            (ns, host.json("attach", "blue", "--netns", f"/run/netns/{ns}")["ips"][0].partition("/")[0])
-        )
+    blue = attach_pair(lab, "blue", "--encrypted")
+    later = attach_pair(lab, "later")
+    first.json("network", "update", "later", "--encrypted")
     cluster = bytes.fromhex(second.status()["cluster"]["id"])
     there = tunnel.address(names.cluster_alias_mark(cluster), bytes.fromhex(second.status()["host"]["id"]))
-    (client, _), (server, address) = ends
     pairs = {
-        MESHD: Pair(client, server, address),
+        MESHD: Pair(*blue),
+        "encrypted while in use": Pair(*later),
         "WireGuard alone": Pair(first.ns, second.ns, str(ipaddress.ip_address(there))),
     }
     try:

@@ -19,6 +19,7 @@ import trio
 from meshd import shell
 from meshd.core.state.addresses.layout import AddressLayout, parse_address
 from meshd.core.state.addresses.singles import grant_index_of, index_or_hash, pseudo_network_id
+from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.docker import (
     LABEL,
     SHORT_ID,
@@ -173,6 +174,25 @@ def _stored_request(binding: DockerNetwork) -> NetworkRequest:
         ) from None
 
 
+async def remember_encryption(cluster: Cluster, network: bytes) -> None:
+    """Add a network's encryption to the stored requests, so that it is never recreated in clear text.
+
+    Raises Unavailable (disk), or the error of ``_stored_request``.
+    """
+    async with cluster.locks.docker_network_lock:
+        for item in [*cluster.store.live(Kind.DOCKER_NETWORK)]:
+            binding = item.body
+            if not (isinstance(binding, DockerNetwork) and binding.request):
+                continue
+            bound = _find_matching_network(cluster, binding)
+            asked = _stored_request(binding)
+            if bound and bound.id == network and asked.options.get(encrypted.OPTION) != "yes":
+                asked.options[encrypted.OPTION] = "yes"
+                body = msgspec.structs.replace(binding, request=msgspec.json.encode(asked).decode())
+                version = item.version._replace(counter=item.version.counter + 1)
+                await cluster.writer.commit([Item(item.kind, item.id, version, body)])
+
+
 async def find_or_recreate_by_subnet(
     cluster: Cluster, cluster_lock: ClusterLock, cidr: str, chosen: NetworkId = b""
 ) -> Item | None:
@@ -256,6 +276,8 @@ async def bind_docker_network(
             if there is not None:
                 check_settings_match(networks.settings_from_record(there), wanted)
             item = there or await networks.create_network(cluster, asked)
+        if encrypted.is_encrypted(networks.settings_from_record(item)):
+            asked.options[encrypted.OPTION] = "yes"  # as in ``remember_encryption``
         try:
             await _store_binding(endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
         except BaseException:

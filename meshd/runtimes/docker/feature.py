@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from meshd.core.state.compose import ComposeIdentity
+from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change
 from meshd.features.base import Feature, LazyPart, Metric
 from meshd.features.diagnose import dockeradvice
@@ -16,7 +17,7 @@ from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.hosts.health import crashed_containers
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.services.model.table import ServiceTable
-from meshd.model import Attachment, Crashes, EndpointId, Kind
+from meshd.model import Attachment, Crashes, EndpointId, Kind, Network, NetworkId
 from meshd.runtimes.docker.networksync import NetworkSync
 from meshd.runtimes.docker.ownership import may_be_dockers
 from meshd.system.agent.cluster import Cluster
@@ -161,7 +162,7 @@ class DockerFeature(Feature):
         sync = self.network_sync
         on_record: dict[int, Callable[[Change], None]] = {
             Kind.ATTACHMENT: self._attachment_changed,
-            Kind.NETWORK: sync.network_changed,
+            Kind.NETWORK: self._network_changed,
             Kind.LOCAL_NETWORK: sync.network_changed,
             Kind.DOCKER_NETWORK: sync.docker_changed,
         }
@@ -221,6 +222,17 @@ class DockerFeature(Feature):
     async def _follow_containers(self) -> None:
         await self._in_use.wait()
         await (await self.load()).container_names.run()
+
+    def _network_changed(self, change: Change) -> None:
+        self.network_sync.network_changed(change)
+        if self._in_use.is_set() and isinstance(change.body, Network) and is_encrypted(change.body):
+            self.cluster.tasks.background(self._remember_encryption, change.key.id)
+
+    @on_demand
+    async def _remember_encryption(self, network: NetworkId) -> None:
+        from meshd.runtimes.docker.binding import remember_encryption
+
+        await remember_encryption(self.cluster, network)
 
     def _attachment_changed(self, change: Change) -> None:
         if self.ctx is not None:

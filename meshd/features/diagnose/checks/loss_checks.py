@@ -85,7 +85,7 @@ def check_large_packet_loss(path: PathEvidence) -> Iterator[Finding]:
 def check_path_mtu(path: PathEvidence) -> Iterator[Finding]:
     """Check the path MTU although no large probe has failed. A small MTU does not explain other losses."""
     # A smaller MTU is normal on the way to a home. `status` reports it if that path also drops fragments.
-    for each in _compare_mtu(path, fragments=path.crosses_nat_or_relay):
+    for each in _compare_mtu(path, fragments=path.crosses_nat_or_relay or path.oversized):
         yield replace(each, certainty=Certainty.BESIDE) if isinstance(each, Fault) else each
 
 
@@ -97,7 +97,8 @@ def _compare_mtu(path: PathEvidence, *, fragments: bool = False) -> Iterator[Fin
     if not path.tunnelled:
         return
     needed = path.mtu + path.overhead
-    if not path.crosses_nat_or_relay:
+    can_raise = not (path.crosses_nat_or_relay or path.oversized)
+    if can_raise:
         for end in (path.source, path.target):
             underlay = path.survey(end).devices.get("underlay")
             yield from causes.wrong_mtu_faults(FaultLocation(end.host_name), underlay, needed, path.network)
@@ -118,7 +119,7 @@ def _compare_mtu(path: PathEvidence, *, fragments: bool = False) -> Iterator[Fin
             for host, uplink in limited_nics:
                 yield from causes.tc_drop_faults(host, [uplink], "large packets")
             remedy = _smaller_mtu_advice(path, measured)
-            if not path.crosses_nat_or_relay:
+            if can_raise:
                 remedy = f"raise the MTU of the path, or {remedy}"
             detail = f"{capacity}, and {path.network} needs {needed}"
             if limited_nics:

@@ -1,8 +1,10 @@
 """A Docker network whose meshd network was removed and created again."""
 
 import pytest
+import trio
 
 from meshd.features.networks.removal import remove_network
+from meshd.features.networks.update import write_encrypted_record
 from meshd.runtimes.docker.binding import reserve_all_aux_addresses
 from tests.support.world import World, free_counts
 from tests.unit.runtimes.docker.dockerd import EP, EP2, NET, Engine, blue, site
@@ -97,3 +99,19 @@ async def test_an_internal_docker_network_follows_only_an_internal_network():
     assert "the new one is not internal" in refusal
     await recreate(engine.cluster, internal=True)
     assert "Err" not in await engine.run()
+
+
+async def test_a_network_that_was_encrypted_later_is_recreated_encrypted(nursery):
+    world = World(2)
+    early, late = map(Engine, world.hosts)
+    assert await early.create(options={}, ipam={}, pool=BOTH[0]) == {}
+    (id_,) = early.cluster.networks
+    world.nursery = nursery
+    await write_encrypted_record(late.cluster, id_)
+    assert await late.create(options={}, ipam={}, pool=BOTH[0]) == {}
+    await trio.testing.wait_all_tasks_blocked(0.2)
+    for engine in (early, late):
+        await remove_network(engine.cluster, next(iter(engine.cluster.networks)).hex())
+        assert "Err" not in await engine.run()
+        assert [each.options for each in engine.cluster.networks.values()] == [{"encrypted": "yes"}]
+        await engine.stop()
