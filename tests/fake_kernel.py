@@ -133,6 +133,9 @@ class FakeRouting:
     def routes(self, tables, devices):
         return []
 
+    def unreachable_routes(self):
+        return []
+
     def add(self, entries, devices):
         self.held.update(entries)
         return {}

@@ -161,6 +161,10 @@ ON_HOST = (
             reserved_numbers.FALLBACK_METRIC,
             "Routes that discard encrypted networks' packets while the tunnel is down",
         ),
+        (
+            reserved_numbers.UNREACHABLE_METRICS,
+            "Unreachable routes for encrypted networks' subnets: the first plus the VXLAN port",
+        ),
     ),
     *_meshd_claims(
         ResourceKind.TC_PREFERENCE,

@@ -52,6 +52,12 @@ ROUTE_METRIC = 7947  # the default; it is unusual, so that meshd never replaces 
 LIMIT_METRIC = 7946  # of the routes for narrow paths
 FALLBACK_METRIC = 4_000_000_000  # so high that any other route to the same prefix takes precedence
 
+UNREACHABLE_METRICS = range(4_100_000_000, 4_100_065_536)
+"""Of the unreachable routes for encrypted networks' subnets. A cluster's is the first plus its VXLAN port.
+
+The script install-scripts/forget recognises these routes by the metric's first five digits.
+"""
+
 # Preferences of tc filters
 
 BARRIER_PREFERENCE = 53  # low, because an earlier filter could accept a packet first

@@ -157,6 +157,8 @@ class RouteSet:
     * ``from_records`` says that the wanted entries are known when the reconciler starts. If it is false, the
       kernel's entries are left alone until the first ``put``.
 
+    In the main table, which may be huge, a set can only have unreachable routes with KERNEL_PROTOCOL.
+
     An entry that this run of the daemon has never wanted is deleted only while the host is in sync.
     """
 

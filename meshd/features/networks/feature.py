@@ -14,6 +14,7 @@ from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.overlaps import OverlapWatch
 from meshd.features.networks.removal import finish_removals, keep_if_in_use
 from meshd.features.networks.routes import ROUTES
+from meshd.features.networks.unreachable import UnreachableRoutes
 from meshd.features.networks.update import Encrypter
 from meshd.messages import BlockAnswer, Held
 from meshd.model import Kind, Network
@@ -45,6 +46,7 @@ class NetworksFeature(Feature):
         self.grant_requests = grant_requests
         self.cluster_lock = cluster_lock
         self.encrypter = encrypter
+        self.unreachable = UnreachableRoutes(cluster)
 
     @on_demand
     async def manifest(self, run: ManifestRunState) -> Section:
@@ -54,7 +56,7 @@ class NetworksFeature(Feature):
         return NetworkSection(run, self.cluster, self.grant_requests, self.cluster_lock, self.encrypter)
 
     def hooks(self) -> Iterator[Hooks]:
-        """Complete removals, and report conflicts between networks."""
+        """Complete removals, report conflicts between networks, and keep the unreachable routes."""
         cluster = self.cluster
         grant_requests = self.grant_requests
 
@@ -74,3 +76,4 @@ class NetworksFeature(Feature):
                 PeriodicJob(partial(try_ensure_default_bridge, cluster)),
             ],
         )
+        yield self.unreachable.hooks()

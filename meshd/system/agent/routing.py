@@ -13,7 +13,7 @@ from meshd.core.plan.changes.findings import WHY_ABSENT
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.changes.routing import HOST_TABLES, Difference, RoutingState, Wanted, may_be_ours
 from meshd.core.plan.objects import Finding
-from meshd.core.plan.routing import Entry, RouteSet, RoutingRule, TableRoute
+from meshd.core.plan.routing import MAIN_TABLE, Entry, RouteSet, RoutingRule, TableRoute
 from meshd.errors import KernelError
 from meshd.system.kernel.rtnetlink.routing import Routing
 
@@ -205,7 +205,10 @@ class RouteReconciler:
         devices = kernel.devices(
             self._devices | {rule.iif for rule in owned if names.looks_like_meshd_device(rule.iif)}
         )
-        state = RoutingState(rules, kernel.routes(tables, devices), devices)
+        routes = kernel.routes(tables - {MAIN_TABLE}, devices)
+        if MAIN_TABLE in tables:
+            routes += kernel.unreachable_routes()
+        state = RoutingState(rules, routes, devices)
         return Difference(wanted, state, self._cluster, known, functools.cache(self._host_is_shared))
 
     def _read_rules(self) -> list[RoutingRule]:

@@ -10,6 +10,7 @@ from meshd.core.plan.reserved_numbers import (
     LIMIT_METRIC,
     ROUTE_PROTOCOL,
     RULE_PRIORITY,
+    UNREACHABLE_METRICS,
 )
 from meshd.core.plan.routing import LOCAL_TABLE, MAIN_TABLE, Entry, RouteSet, RoutingRule, TableRoute
 
@@ -38,7 +39,11 @@ def may_be_ours(entry: Entry) -> bool:
     """Return whether an entry has the numbers by which meshd labels its own."""
     if isinstance(entry, RoutingRule):
         return EARLY_RULE_PRIORITIES.start <= entry.priority <= RULE_PRIORITY and not entry.unusual
-    return entry.protocol == ROUTE_PROTOCOL or entry.metric == LIMIT_METRIC
+    return (
+        entry.protocol == ROUTE_PROTOCOL
+        or entry.metric == LIMIT_METRIC
+        or entry.metric in UNREACHABLE_METRICS
+    )
 
 
 def installable_entries(entries: Iterable[Entry], devices: Mapping[str, Device]) -> Iterator[Entry]:

@@ -258,9 +258,10 @@ class KernelEventStream:
 
     def _route_event(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         protocol, index = hostroutes.parse_event(chunk, start, end)
-        if protocol == hostroutes.RTPROT_KERNEL:  # a subnet route, or a route for a narrow path
+        if protocol == hostroutes.RTPROT_KERNEL:  # for a subnet, a narrow path or an encrypted network
             by_process = bool(frames.HEADER.unpack_from(chunk, start)[4])
-            matters = gone and by_process and index in self._ours
+            kind = hostroutes.RTMSG.unpack_from(chunk, start + frames.HEADER_BYTES)[7]
+            matters = gone and by_process and (index in self._ours or kind == hostroutes.RTN_UNREACHABLE)
         else:
             matters = protocol == ROUTE_PROTOCOL and bool(index)
         name = self._device_name(index)

@@ -1,8 +1,8 @@
 """Packs and parses routes. Layout: struct rtmsg of linux/rtnetlink.h.
 
 Our routes have the protocol ROUTE_PROTOCOL and by default the metric ROUTE_METRIC. No other program uses
-these, so replacing one of our routes never replaces a foreign one. The routes for narrow paths are the
-exception: only their metric, LIMIT_METRIC, identifies them.
+these, so replacing one of our routes never replaces a foreign one. The exceptions are the routes for narrow
+paths and encrypted networks' unreachable routes, which only their metrics identify.
 """
 
 import errno
@@ -19,7 +19,7 @@ RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15
 RTA_SRC, RTA_IP_PROTO, RTA_DPORT = 2, 27, 29
 RTA_METRICS, RTAX_LOCK, RTAX_MTU = 8, 1, 2
-RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 0, 253
+RT_TABLE_MAIN, RTN_UNICAST, RTN_UNREACHABLE, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 7, 0, 253
 RTPROT_KERNEL, RTPROT_STATIC, RTPROT_RA = 2, 4, 9
 RTM_F_FIB_MATCH = 0x2000  # makes a lookup return the table's entry, without what the kernel has learned
 RTM_F_LOOKUP_TABLE = 0x1000  # without this flag, an IPv4 lookup always names the main table; IPv6 refuses it

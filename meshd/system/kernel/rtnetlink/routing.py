@@ -8,7 +8,16 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from meshd.core.plan.changes.routing import Device
 from meshd.core.plan.reserved_numbers import FLUSH_RULE_PRIORITY, ROUTE_PROTOCOL
-from meshd.core.plan.routing import LOCAL_TABLE, MAIN_TABLE, Entry, NextHop, Prefix, RoutingRule, TableRoute
+from meshd.core.plan.routing import (
+    KERNEL_PROTOCOL,
+    LOCAL_TABLE,
+    MAIN_TABLE,
+    Entry,
+    NextHop,
+    Prefix,
+    RoutingRule,
+    TableRoute,
+)
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.netlink import frames, netlink
@@ -20,10 +29,11 @@ from meshd.system.kernel.rtnetlink.hostroutes import (
     RTA_OIF,
     RTMSG,
     RTN_UNICAST,
+    RTN_UNREACHABLE,
 )
 
 FRA_FWMARK, FRA_FWMASK = 10, 16
-RTA_VIA, RTN_UNREACHABLE, RTNH_F_ONLINK, RT_SCOPE_NOWHERE = 18, 7, 4, 255
+RTA_VIA, RTNH_F_ONLINK, RT_SCOPE_NOWHERE = 18, 4, 255
 
 # FRA_FLOW, FRA_TUN_ID, FRA_SUPPRESS_IFGROUP, FRA_OIFNAME, FRA_L3MDEV, FRA_UID_RANGE, FRA_DSCP, FRA_FLOWLABEL
 _OTHER_SELECTORS = frozenset({11, 12, 13, 17, 19, 20, 25, 26})
@@ -81,6 +91,11 @@ class Routing:
                 hops = _parse_next_hops(attrs) if head[7] == RTN_UNICAST else ()
                 found.append(_parse_route(head, attrs, tuple(NextHop(name_of(at), via) for at, via in hops)))
         return found
+
+    def unreachable_routes(self) -> list[TableRoute]:
+        """Read the main table's unreachable routes that have the kernel's protocol."""
+        dumps = (self._dump(version, MAIN_TABLE, KERNEL_PROTOCOL, RTN_UNREACHABLE) for version in (4, 6))
+        return [_parse_route(head, attrs, ()) for dump in dumps for head, attrs in dump]
 
     def add(self, entries: Iterable[Entry], devices: Mapping[str, Device]) -> Refused:
         """Add entries, in order. A route replaces the one with the same key."""
