@@ -9,7 +9,7 @@ import pytest
 
 from meshd.core.plan import marks, names
 from meshd.core.plan.objects import Route
-from meshd.core.plan.reserved_numbers import NAME_TABLE
+from meshd.core.plan.reserved_numbers import NAME_TABLE, UNREACHABLE_METRICS
 from meshd.core.plan.tunnel import LOCAL_TABLE
 from meshd.model import ID_BYTES
 from meshd.system.kernel.namespace import Namespace
@@ -85,6 +85,23 @@ def test_a_purge_removes_the_routes_for_narrow_paths_which_belong_to_no_network(
         assert (OURS in found.ours.links, found.ours.routes, found.foreign) == (True, {}, [])
     netns.run("sh", "-e", str(SCRIPT))
     assert "7946" not in netns.run("ip", "route", "show", "table", "all").stdout
+
+
+def test_a_purge_removes_only_the_unreachable_routes_of_encrypted_networks(netns):
+    def routes():
+        return netns.run("sh", "-c", "ip route; ip -6 route").stdout
+
+    def add(*metrics):
+        for subnet in ("10.1.0.0/24", "fd01::/64"):
+            for metric in metrics:
+                netns.run("ip", *f"route add unreachable {subnet} proto kernel metric {metric}".split())
+
+    netns.run("ip", "link", "set", "lo", "up")
+    add(41000, 4_200_000_000)
+    others = routes()
+    add(UNREACHABLE_METRICS[0], UNREACHABLE_METRICS[-1])
+    netns.run("sh", "-e", str(SCRIPT))
+    assert routes() == others
 
 
 def test_a_purge_removes_the_output_rules_and_routing_rules_of_services(netns):
