@@ -45,7 +45,7 @@ stop_for_removal() {
     "$1" stop meshd.service meshd.socket meshd-cni.socket meshd-docker.socket meshd-dns.socket \
       meshd-acceleration.socket meshd-docker-names.socket meshd-docker-sync.socket meshd-docker-down.socket \
       meshd-clients.socket meshd-clients.service meshd-kubernetes.socket meshd-kubernetes.service \
-      meshd-runtimes.target meshd-shutdown.service >/dev/null 2>&1 || true
+      meshd-runtimes.target meshd-shutdown.service meshd-unreachable.service >/dev/null 2>&1 || true
     systemctl stop 'meshd-docker-names@*' || true # it stands in for a stopped daemon
   fi
 }

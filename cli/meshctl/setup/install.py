@@ -31,6 +31,7 @@ ON_DEMAND = (
     "meshd-kubernetes.service",
     "meshd-runtimes.target",
     "meshd-shutdown.service",
+    "meshd-unreachable.service",
 )
 """The units that are never enabled, because other units start them."""
 TRANSIENT = (

@@ -105,7 +105,7 @@ def test_install_has_the_system_read_what_it_wrote_and_passes_on_warnings(meshct
     programs.answers[load] = (0, "NetworkManager was not reloaded\n", "")
     done = meshctl("install")
     assert (done.exit_code, done.stderr) == (0, "warning: NetworkManager was not reloaded\n")
-    assert done.stdout.startswith("wrote 36 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
+    assert done.stdout.startswith("wrote 37 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
     assert programs.called == [CHECK_NFT, *APPLIED, "systemctl daemon-reload", load]
 
 
@@ -217,7 +217,7 @@ def test_install_refuses_an_interpreter_that_the_unit_cannot_run(
 
 def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, programs, tmp_path):
     done = meshctl("uninstall")
-    assert done.stdout == "removed 36 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
+    assert done.stdout == "removed 37 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
     assert done.stderr == (
         "warning: 1 endpoint(s) on this host stay connected for now, but meshd no longer repairs their networking\n"
     )
@@ -229,7 +229,8 @@ def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, progr
             "systemctl disable --now meshd.service meshd.socket meshd-cni.socket meshd-docker.socket meshd-dns.socket "
             "meshd-docker-down.socket meshd-acceleration.socket meshd-clients.socket meshd-clients.service "
             "meshd-docker-names.socket meshd-docker-sync.socket "
-            "meshd-kubernetes.socket meshd-kubernetes.service meshd-runtimes.target meshd-shutdown.service"
+            "meshd-kubernetes.socket meshd-kubernetes.service meshd-runtimes.target meshd-shutdown.service "
+            "meshd-unreachable.service"
         ),
         "systemctl stop meshd-docker-names@*",
         *[
