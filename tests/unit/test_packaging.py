@@ -15,6 +15,7 @@ from meshctl.main import COMMANDS
 from meshd.__main__ import EXIT_LEFT
 from meshd.config import Settings, parse
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.features.networks import unreachable
 from tests.support import manual
 
 ROOT = Path(__file__).parents[2]
@@ -133,6 +134,17 @@ def test_systemd_would_find_a_mistake_in_the_unit(unit: Path) -> None:
 def test_the_units_exposure_is_low(unit: Path) -> None:
     done = analyze("security", "--offline=true", f"--threshold={EXPOSURE_TENTHS}", str(unit))
     assert done.returncode == 0, done.stdout
+
+
+def test_boot_unit_runs_the_daemons_file_with_the_daemons_privileges() -> None:
+    def privileges(unit: Path) -> list[str]:
+        keys = "User|Group|AmbientCapabilities|CapabilityBoundingSet|NoNewPrivileges"
+        return re.findall(rf"(?m)^(?:{keys})=.*", unit.read_text())
+
+    boot_unit = UNIT.with_name("meshd-unreachable.service")
+    assert privileges(boot_unit) == privileges(UNIT)
+    command = f"ExecStart=ip -force -batch {Settings().host.state_dir}/{unreachable.FILE}"
+    assert command in boot_unit.read_text().splitlines()
 
 
 def test_the_unit_gives_one_capability() -> None:

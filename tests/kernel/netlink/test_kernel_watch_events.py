@@ -186,6 +186,14 @@ def test_addresses_and_routes_of_both_families_are_heard(watch):
         ]
 
 
+def test_deleted_unreachable_route_is_reported_although_it_has_no_device(watch):
+    def deleted(route_type):
+        return message(DELROUTE, struct.pack("=B4xBxB4x", 2, 2, route_type), {}, SOMEBODY)
+
+    unicast, unreachable = 1, 7
+    assert told(watch, deleted(unicast), deleted(unreachable), group=7) == [KernelEvent("route", gone=True)]
+
+
 def test_a_change_is_ours_once_for_its_note(watch, own_events):
     notes = {
         fdb(dst=IP): ("self", True, 6, MAC, IP),

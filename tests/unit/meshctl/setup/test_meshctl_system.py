@@ -262,7 +262,7 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         "/usr/sbin/userdel meshd": (6, "", ""),
     }
     done = meshctl("uninstall", "--purge")
-    assert (done.exit_code, done.stdout) == (0, "removed 38 files; nothing is left\n")
+    assert (done.exit_code, done.stdout) == (0, "removed 39 files; nothing is left\n")
     assert done.stderr.splitlines() == [
         "warning: this disconnects 1 endpoint(s) on this host; they cannot be listed because meshd is not reachable",
         "warning: br0 stays",
