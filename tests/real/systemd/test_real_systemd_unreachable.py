@@ -1,6 +1,7 @@
 """Attached hosts boot under NetworkManager and systemd-networkd, and a program calls an encrypted network before meshd runs."""
 
 import json
+from contextlib import contextmanager
 from ipaddress import ip_interface
 
 import pytest
@@ -48,7 +49,7 @@ send
 
 @pytest.fixture(scope="module")
 def lan(packages):
-    """Both hosts are attached to the encrypted network vault, which has an endpoint at the addresses LOGS."""
+    """Both hosts are attached to the encrypted network vault, whose subnets contain the addresses LOGS."""
     made = BootedLan(2, managers.PACKAGES, managers.prepare)
     try:
         form(made, packages[VERSION])
@@ -87,6 +88,16 @@ def unreachable(host):
     return {subnet for subnet in SUBNETS if subnet in listing}
 
 
+@contextmanager
+def daemon_stopped(host):
+    """Keep the daemon from repairing the routes."""
+    host.sh("systemctl stop meshd.socket meshd")
+    try:
+        yield
+    finally:
+        host.sh("systemctl start meshd")
+
+
 @pytest.mark.parametrize("manager", ["NetworkManager", "systemd-networkd"])
 def test_booting_host_sends_nothing_for_an_encrypted_network_in_clear_text(lan, manager, tmp_path):
     host, other = lan.hosts if manager == "NetworkManager" else reversed(lan.hosts)
@@ -97,10 +108,10 @@ def test_booting_host_sends_nothing_for_an_encrypted_network_in_clear_text(lan, 
     for address in json.loads(other.sh("meshctl -o json attach vault --host"))["ips"]:
         host.sh(f"ping -c 1 -w 60 {ip_interface(address).ip}")
 
-    host.sh("systemctl stop meshd.socket meshd")  # so that nothing repairs the routes
-    host.sh(f"systemctl reload {manager}; systemctl restart {manager}")
-    host.sh(RECONFIGURE[manager])
-    assert unreachable(host) == set(SUBNETS)
+    with daemon_stopped(host):
+        host.sh(f"systemctl reload {manager}; systemctl restart {manager}")
+        host.sh(RECONFIGURE[manager])
+        assert unreachable(host) == set(SUBNETS)
 
 
 def test_datagrams_leak_at_boot_without_the_unit(lan, tmp_path):
@@ -114,13 +125,13 @@ def test_datagrams_leak_at_boot_without_the_unit(lan, tmp_path):
 
 def test_refused_route_fails_neither_the_unit_nor_the_other_routes(lan):
     host = lan.hosts[1]
-    host.sh(f"""
-        systemctl stop meshd.socket meshd
-        ip route flush type unreachable; ip -6 route flush type unreachable
-        sed -i '1i route add 198.18.1.0/24 via 198.18.2.1' {FILE}
-        systemctl restart {UNIT}
-    """)
-    assert unreachable(host) == set(SUBNETS)
+    with daemon_stopped(host):
+        host.sh(f"""
+            ip route flush type unreachable; ip -6 route flush type unreachable
+            sed -i '1i route add 198.18.1.0/24 via 198.18.2.1' {FILE}
+            systemctl restart {UNIT}
+        """)
+        assert unreachable(host) == set(SUBNETS)
 
 
 def test_routes_stay_after_a_removal_and_go_with_a_purge(lan):
