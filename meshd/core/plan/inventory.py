@@ -115,7 +115,7 @@ ON_HOST = (
         ("meshd_timeouts", "Conntrack timeouts of half-closed connections"),
         ("meshd_transit", "Limits IP forwarding to meshd's networks"),
         ("meshd_uplinks", "Published ports on a second uplink"),
-        ("meshd_tunneltest", "Records the probes of a running `meshctl network update --encrypted`"),
+        ("meshd_tunneltest", "Records the probes that test WireGuard before a network in use is encrypted"),
         ("meshd_watch_*", "Follows the probes of a running `meshctl trace`"),
     ),
     *_meshd_claims(

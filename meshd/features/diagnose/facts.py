@@ -174,6 +174,7 @@ class Route(msgspec.Struct, frozen=True):
     neighbour: str = ""
     neighbour_mac: str = ""
     mtu: int = 0  # the route's own MTU, if it sets one
+    guards_encrypted: bool = False  # it is meshd's unreachable route for an encrypted network's subnet
 
 
 class Survey(msgspec.Struct, frozen=True):

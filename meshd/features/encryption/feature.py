@@ -1,6 +1,6 @@
 """The hooks for encrypting a network in use. The rest of the package is loaded at its first use."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from meshd.core.plan.service_devices import ServiceIndex
@@ -8,9 +8,9 @@ from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.features.base import Feature, LazyPart
 from meshd.features.hosts.narrowpaths import PathMtuAdjuster
 from meshd.features.networks.update import write_encrypted_record
-from meshd.model import Kind, Network, NetworkId
+from meshd.model import Kind, NetworkId
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, PeriodicJob, RecordUpdate
+from meshd.system.agent.hooks import Hooks, RecordUpdate
 from meshd.system.agent.query import Handler
 from meshd.system.process.ondemand import DeferredHandlers
 
@@ -30,39 +30,32 @@ class EncryptionFeature(Feature):
             return EncryptionRollout(cluster, served, narrow_paths)
 
         self._cluster = cluster
-        self._rollout = LazyPart(cluster, build, {})
+        self.rollout = LazyPart(cluster, build, {})
 
     async def check(self, network: NetworkId) -> None:
         """Raise Unavailable unless all hosts that use a network could encrypt it."""
-        await (await self._rollout.get()).check(network)
+        await (await self.rollout.get()).check(network)
 
     async def encrypt(self, network: NetworkId) -> list[str]:
         """Encrypt a network, wait until no host sends clear text, and return warnings."""
-        return await (await self._rollout.get()).encrypt(network)
+        return await (await self.rollout.get()).encrypt(network)
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer the other hosts' queries, and repair records that have lost their encryption."""
-        cluster = self._cluster
-
-        def network_changed(update: RecordUpdate) -> None:
-            if isinstance(update.former, Network) and is_encrypted(update.former):
-                cluster.tasks.background(self._restore_encryption, [update.key.id])
-
         yield Hooks(
-            on_record={Kind.NETWORK: network_changed},
-            jobs=[PeriodicJob(lambda: self._restore_encryption(cluster.networks))],
+            on_record={Kind.NETWORK: self._network_changed},
             queries=[DeferredHandlers(QUERIES, self._handlers)],
         )
 
     async def _handlers(self) -> list[Handler]:
-        return (await self._rollout.get()).handlers()
+        return (await self.rollout.get()).handlers()
 
-    async def _restore_encryption(self, ids: Iterable[NetworkId]) -> None:
-        """Encrypt again the records that a plain version has replaced. The lookup tables have ignored that.
+    def _network_changed(self, update: RecordUpdate) -> None:
+        """Encrypt a record again if a plain version has replaced it. The lookup tables have ignored that.
 
         No update outranks an encryption. But an expulsion can withdraw it, and a host that has missed it can
         restore the network after a removal.
         """
-        known = self._cluster.networks
-        for id_ in [each for each in ids if each in known and is_encrypted(known[each])]:
-            await write_encrypted_record(self._cluster, id_)
+        network = self._cluster.networks.get(update.key.id)
+        if network is not None and is_encrypted(network):
+            self._cluster.tasks.background(write_encrypted_record, self._cluster, update.key.id)

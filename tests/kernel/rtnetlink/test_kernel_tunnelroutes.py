@@ -64,7 +64,7 @@ def test_packets_for_one_address_get_an_mtu(netns, stem, bits):
         for mtu in (1328, 1200):
             netns.call(write_limits, kernel, {route: mtu})
             assert f"mtu lock {mtu}" in netns.run("ip", "route", "get", f"{stem}2").stdout
-            assert netns.call(routes.limited) == ({route.ip} if ":" in stem else set())
+            assert netns.call(routes.limited) == ({route.ip: mtu} if ":" in stem else {})
         listed = netns.run("ip", "route", "show", "table", "all", "metric", "7946").stdout
         assert "proto kernel" in listed, "0.2.1559 recognises no other protocol after a rollback"
         assert "mtu" not in netns.run("ip", "route", "get", f"{stem}3").stdout

@@ -108,6 +108,24 @@ def test_internal_network_keeps_its_names_and_services(lab2, new_network, attach
 
 
 @pytest.mark.long
+def test_trace_advises_an_attach_and_not_the_deletion_of_the_route(lab2, new_network, attach):
+    two = lab2.hosts[1]
+    vault = new_network(*VAULT)
+    job = attach(two, new_network())
+    wait_unreachable(two, SUBNETS)
+    said = two.meshctl("trace", job.name, "10.77.0.99").stdout
+    assert "10.77.0.0/24 belongs to an encrypted network" in said
+    assert "attach the sender to that network" in said
+    assert "route del" not in said
+
+    two.json("attach", vault, "--netns", job.path)
+    try:
+        assert "encrypted network" not in two.meshctl("trace", job.name, "10.77.0.99").stdout
+    finally:
+        two.json("detach", vault, "--netns", job.path)
+
+
+@pytest.mark.long
 def test_routes_are_repaired_and_deleted_at_leave_but_another_clusters_stay(lab2, new_network):
     two = lab2.hosts[1]
     new_network(*VAULT)

@@ -65,6 +65,9 @@ def no_route_faults(
             yield place.fault(Cause.ROUTE, f"{detail}: its default route is missing", *ip, *command)
         else:
             yield place.fault(Cause.ROUTE, detail, hint="add a route, or restore the default route")
+    elif route.guards_encrypted:
+        detail = f"{place} discards packets to {to}, because {route.prefix} belongs to an encrypted network"
+        yield place.fault(Cause.ROUTE, detail, hint="attach the sender to that network")
     elif route.prefix:
         detail = (
             f"{place} discards packets to {to} by the route '{route.kind} "

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from meshd.core.plan.reserved_numbers import UNREACHABLE_METRICS
 from meshd.errors import KernelError
 from meshd.features.diagnose.facts import Route
 from meshd.system.kernel.interfaces import name_of
@@ -108,8 +109,9 @@ def _find_rejecting_route(ip: Any, link: Netlink, packet: RouteLookupKey, error:
             best = max(found, key=lambda each: each["dst_len"])
             via = None if table == MAIN else _priority(rule)
             return Route(
-                packet.destination, REJECTS[best["type"]], "", "", _destination_cidr(best), table, via
-            )
+                packet.destination, REJECTS[best["type"]], "", "", _destination_cidr(best), table, via,
+                guards_encrypted=(best.get("RTA_PRIORITY") or 0) in UNREACHABLE_METRICS,
+            )  # fmt: skip
     return None
 
 
