@@ -18,7 +18,6 @@ async def test_the_tables_of_all_features_use_exactly_the_listed_resources(netns
     await features.lan_address.part.get()
     await features.docker.second_copies.get()
     await features.guests.part.get()
-    await features.encryption.rollout.get()
     script = [firewall.render(gossip_port=GOSSIP_PORT, vxlan_port=VXLAN_PORT)]
     script += [each.text(f"meshd_{each.name}") for each in rulesets]
     netns.run("nft", "-f", "-", input="\n".join(script))

@@ -235,7 +235,11 @@ def update(invocation: Invocation, /, name: str, encrypted: bool | None, **wante
     if encrypted is not None:
         wanted["encrypted"] = encrypted
         client = client.for_all_hosts()
-    updated = client.patch("networks", name, body=wanted)
+    try:
+        updated = client.patch("networks", name, body=wanted)
+    except KeyboardInterrupt:
+        note("meshd continues the update; to see its result, repeat the command")
+        raise
     warn(*updated.get("warnings", ()))
     NETWORKS.show(invocation, updated)
 

@@ -47,6 +47,8 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
             what = f"network {name} exists with other settings: {'; '.join(differences)}"
             raise Failed(f"{what}; nothing was changed", hint)
         _check_routes(wanted, found["subnets"])
+        if switches.means_off(options.get("encrypted", "")) and found.get("clear_text") == "default":
+            client.patch("networks", name, body={"encrypted": False})
     return {
         **wanted,
         "options": {"network": found["name"], **local},

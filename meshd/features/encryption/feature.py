@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.features.base import Feature, LazyPart
+from meshd.features.encryption import rules
 from meshd.features.hosts.narrowpaths import PathMtuAdjuster
 from meshd.features.networks.update import write_encrypted_record
 from meshd.model import Kind, NetworkId
@@ -27,28 +28,32 @@ class EncryptionFeature(Feature):
         def build() -> "EncryptionRollout":
             from meshd.features.encryption.rollout import EncryptionRollout
 
-            return EncryptionRollout(cluster, served, narrow_paths)
+            return EncryptionRollout(cluster, served, narrow_paths, self._rules)
 
         self._cluster = cluster
-        self.rollout = LazyPart(cluster, build, {})
+        self._rules = (
+            rules.create_ruleset()
+        )  # not lazy, so that a start deletes the table that a crash has left
+        self._rollout = LazyPart(cluster, build, {})
 
     async def check(self, network: NetworkId) -> None:
         """Raise Unavailable unless all hosts that use a network could encrypt it."""
-        await (await self.rollout.get()).check(network)
+        await (await self._rollout.get()).check(network)
 
     async def encrypt(self, network: NetworkId) -> list[str]:
         """Encrypt a network, wait until no host sends clear text, and return warnings."""
-        return await (await self.rollout.get()).encrypt(network)
+        return await (await self._rollout.get()).encrypt(network)
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer the other hosts' queries, and repair records that have lost their encryption."""
         yield Hooks(
             on_record={Kind.NETWORK: self._network_changed},
             queries=[DeferredHandlers(QUERIES, self._handlers)],
+            rulesets=[self._rules],
         )
 
     async def _handlers(self) -> list[Handler]:
-        return (await self.rollout.get()).handlers()
+        return (await self._rollout.get()).handlers()
 
     def _network_changed(self, update: RecordUpdate) -> None:
         """Encrypt a record again if a plain version has replaced it. The lookup tables have ignored that.

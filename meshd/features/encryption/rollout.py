@@ -12,6 +12,7 @@ import trio
 
 from meshd import shell
 from meshd.core.plan import names, recovered
+from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.networks import encrypted
 from meshd.errors import Unavailable
@@ -19,7 +20,7 @@ from meshd.features.encryption import tunneltest
 from meshd.features.encryption.tunneltest import Obstacle, Target, TunnelTest, TunnelTester
 from meshd.features.hosts.narrowpaths import PathMtuAdjuster
 from meshd.features.hosts.queries import query_hosts, query_live_hosts
-from meshd.features.networks import networks, update
+from meshd.features.networks import cleartext, networks, update
 from meshd.model import HostId, Network, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
@@ -36,11 +37,13 @@ PROBLEMS_NAMED = 3
 class EncryptionRollout:
     """Encrypts networks on this host's request, and answers the queries of other hosts that do."""
 
-    def __init__(self, cluster: Cluster, served: ServiceIndex, narrow_paths: PathMtuAdjuster) -> None:
+    def __init__(
+        self, cluster: Cluster, served: ServiceIndex, narrow_paths: PathMtuAdjuster, rules: Ruleset
+    ) -> None:
         self._cluster = cluster
         self._served = served
         self._narrow_paths = narrow_paths
-        self._tester = TunnelTester(cluster)
+        self._tester = TunnelTester(cluster, rules)
 
     def hooks(self) -> Iterator[Hooks]:
         """Yield the hooks of the tunnel test."""
@@ -90,7 +93,9 @@ class EncryptionRollout:
     async def _tested_tunnels(self, id_: NetworkId) -> AsyncIterator[None]:
         """Test the tunnels between a network's hosts, and keep them up during the ``with`` block."""
         cluster = self._cluster
-        test = TunnelTest(cluster.entropy(tunneltest.ID_BYTES), id_, self._users(id_))
+        # If the network has refused this host, the operator is encrypting it so that this host can use it.
+        waiting = cleartext.excluded_hosts(cluster, self._network(id_)) & {cluster.me}
+        test = TunnelTest(cluster.entropy(tunneltest.ID_BYTES), id_, self._users(id_) | waiting)
         down = sorted(map(cluster.host_name, test.hosts.difference(cluster.alive())))
         self._refuse(id_, [_down_host_obstacle(name) for name in down])
         begun, errors = await query_hosts(cluster, test.hosts, tunneltest.BEGIN, test)
@@ -108,6 +113,7 @@ class EncryptionRollout:
         """Have the hosts send probes until all have arrived. Describe those that have not."""
         cluster = self._cluster
         for _ in range(PROBE_ROUNDS):
+            self._network(test.network)  # raises if it was removed meanwhile
             missing, errors = await query_hosts(cluster, test.hosts, tunneltest.PROBE, test)
             if errors or not any(missing.values()):
                 return _unanswered(errors)
@@ -192,5 +198,5 @@ def _down_host_obstacle(name: str) -> Obstacle:
 
 
 def _unanswered(errors: Mapping[HostId, str]) -> list[Obstacle]:
-    hint = "meshd must run on every host that uses the network, in a version later than 0.2.2314"
+    hint = "every host that uses the network must take part: fix that, then repeat the command"
     return [Obstacle(what, hint) for what in sorted(errors.values())]

@@ -7,7 +7,7 @@ Each host sets up the tunnel, and sends two probes to each other host:
 * One goes to WireGuard's own port, from another port. The first probe cannot show that this port is open,
   because a firewall lets the replies in if the receiver happens to begin the handshake.
 
-No socket can receive them, so an nftables rule that runs after all firewalls records their arrival.
+No socket can receive them, so an nftables rule after all firewalls records their arrival (rules.py).
 """
 
 import hashlib
@@ -19,7 +19,6 @@ import msgspec
 import trio
 
 from meshd.core.plan import tunnel
-from meshd.core.plan.elements import SetSpec
 from meshd.core.plan.reserved_numbers import VXLAN_SOURCE_PORTS
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.monitor import frames
@@ -34,13 +33,6 @@ ID_BYTES = 4  # of a test's id, and of the token that names a probe's sender and
 ABANDONED_S = 120  # a host ends a test by itself if it gets no query for this long
 
 Target = Literal["tunnel", "port"]
-
-# A probe has VXLAN's header, then the test's id and the token.
-_CHAINS = """\
-	chain m_probes {
-		type filter hook input priority 1000; policy accept;
-		meta l4proto udp @th,128,32 @m_tests update @m_arrived { @th,160,32 } drop
-	}"""
 
 
 class TunnelTest(msgspec.Struct, frozen=True):
@@ -69,23 +61,16 @@ END = Query("tunnel-test-end", bytes, bool)
 class TunnelTester:
     """Keeps the tunnel up while a test runs, and sends and records the probes."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, rules: Ruleset) -> None:
         self._cluster = cluster
         self._deadlines: dict[bytes, float] = {}  # of the running tests, by id
-        key = ("@nh,96,32",)  # any raw field of 32 bits stands in for the type
-        sets = {
-            "tests": SetSpec("inet", key),
-            "arrived": SetSpec("inet", key, learned=True, timeout_s=ABANDONED_S),
-        }
-        self._ruleset = Ruleset("tunneltest", sets, {"inet": _CHAINS}, from_records=False)
+        self._ruleset = rules
 
     def hooks(self) -> Iterator[Hooks]:
-        """Keep the tunnel and the rule while a test runs."""
+        """Keep the tunnel while a test runs."""
         yield Hooks(
             needs_tunnel=[lambda: bool(self._deadlines)],
-            rulesets=[self._ruleset],
             jobs=[PeriodicJob(self._end_abandoned_tests)],
-            on_stop=[self._end_all_tests],
         )
 
     async def begin(self, test: TunnelTest) -> list[Obstacle]:
@@ -157,10 +142,6 @@ class TunnelTester:
     async def _end_abandoned_tests(self) -> None:
         now = self._cluster.clock.now()
         for test in [each for each, deadline in self._deadlines.items() if deadline < now]:
-            await self.end(test)
-
-    async def _end_all_tests(self) -> None:
-        for test in [*self._deadlines]:
             await self.end(test)
 
 

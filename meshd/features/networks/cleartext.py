@@ -19,7 +19,7 @@ CLEAR_TEXT = AlarmKind("clear-text", check="encryption")
 EXCLUDED = AlarmKind("public-host-excluded", check="encryption", fatal=True)
 UNCONFIRMED = AlarmKind("encryption-unconfirmed", check="encryption")
 
-CHOOSE = "accept clear text with --no-encrypted, or encrypt the network"
+CHOOSE = "accept clear text with `network update --no-encrypted`, or encrypt the network"
 
 
 def reason_to_encrypt(cluster: Cluster, request: NetworkRequest) -> str:
@@ -62,6 +62,13 @@ def check_host_allowed(tables: Tables, network: Network) -> None:
             "nothing was changed",
             f"{CHOOSE}: {encrypted.update_command(network)}",
         )
+
+
+def excluded_hosts(tables: Tables, network: Network) -> set[HostId]:
+    """Return the members that must stay off a network, because their addresses are public."""
+    hosts = tables.remaining() if encrypted.is_plain_by_default(network) else ()
+    known = ((host, _published_facts(tables, host)) for host in hosts)
+    return {host for host, facts in known if facts and encrypted.excludes_host(network, facts)}
 
 
 def _published_facts(tables: Tables, host: HostId) -> HostFacts | None:

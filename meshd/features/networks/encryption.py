@@ -31,9 +31,10 @@ async def require_wireguard_support(cluster: Cluster, network: Network, reason: 
     if is_encrypted(network) and not await has_wireguard(cluster):
         host = cluster.host_name(cluster.me)
         what = f"host {host} cannot join encrypted network {network.name}: it has no WireGuard"
+        hint = f"{GET_WIREGUARD}; or use another network, created with --no-encrypted"
         if reason:
             what = f"network {network.name} must be encrypted, because {reason}, but {host} has no WireGuard"
-        hint = f"{GET_WIREGUARD}; for clear text, create the network with --no-encrypted (encrypted=no)"
+            hint = f"{GET_WIREGUARD}; or choose clear text with --no-encrypted (encrypted=no)"
         raise Unavailable(f"{what}; nothing was changed", hint)
 
 

@@ -4,7 +4,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from meshd.core.state.networks import encrypted
-from meshd.features.networks import networks
+from meshd.features.networks import cleartext, networks
 from meshd.model import Item, text_id
 from meshd.system.agent.cluster import Cluster
 
@@ -48,7 +48,8 @@ class NetworkDetail(NetworkShape, frozen=True):
     creates or encrypts a network, and only if there are any.
 
     ``clear_text`` says why an overlay is not encrypted: "chosen" by the user, or "default". It is "ending"
-    until all hosts have confirmed a later encryption, and otherwise empty.
+    until all hosts have confirmed a later encryption, and otherwise empty. ``excluded_hosts`` cannot use
+    the network, because its clear text would cross the internet.
     """
 
     creator: str = ""
@@ -62,6 +63,7 @@ class NetworkDetail(NetworkShape, frozen=True):
     broadcast: bool = False
     heirs: list[str] = []
     clear_text: str = ""
+    excluded_hosts: list[str] = []
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -100,6 +102,7 @@ def network_detail(cluster: Cluster, item: Item) -> NetworkDetail:
         broadcast=body.broadcast,
         heirs=[cluster.host_name(host) for host in cluster.grants.successors(item.id) if host not in gone],
         clear_text=encrypted.BY_DEFAULT if encrypted.is_plain_by_default(body) else body.clear_text,
+        excluded_hosts=sorted(map(cluster.host_name, cleartext.excluded_hosts(cluster, body))),
     )
 
 

@@ -5,6 +5,8 @@ from functools import partial
 
 from meshd.core.node import RouteChanged, TopologyChanged
 from meshd.core.plan.service_devices import ServiceIndex
+from meshd.core.state.networks.encrypted import ENDING
+from meshd.core.state.store import Change
 from meshd.core.swim.events import LinkCut
 from meshd.features.base import Feature
 from meshd.features.hosts.reload import Reloaded
@@ -14,6 +16,7 @@ from meshd.features.relays.firewalls import RelayFirewallCheck
 from meshd.features.relays.reachability import PeerPathAlarms
 from meshd.features.relays.rules import RelayRules
 from meshd.features.relays.upkeep import TunnelMaintainer
+from meshd.model import Kind, Network
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, PeriodicJob
 
@@ -35,7 +38,13 @@ class RelaysFeature(Feature):
         cluster = self.cluster
         routes = self.cluster.node.routes
         path_watch = PeerPathAlarms(cluster, self._served)
+
+        def network_changed(change: Change) -> None:
+            if isinstance(change.body, Network) and change.body.clear_text == ENDING:
+                path_watch.check()  # its alarm must end with the command that encrypts the network
+
         yield Hooks(
+            on_record={Kind.NETWORK: network_changed},
             on_event={
                 TopologyChanged: self._topology_changed,
                 RouteChanged: path_watch.route_changed,

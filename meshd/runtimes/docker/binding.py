@@ -37,6 +37,7 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.networks import networks, twins
 from meshd.features.networks.ensure import creation_lock
 from meshd.features.networks.removal import remove_network
+from meshd.features.networks.update import accept_clear_text
 from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, NetworkId, Subnet, Version
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
@@ -275,6 +276,8 @@ async def bind_docker_network(
             there = find_network_by_subnets(cluster, asked.subnets)
             if there is not None:
                 check_settings_match(networks.settings_from_record(there), wanted)
+                if asked.options.get(encrypted.OPTION) == "no":
+                    await accept_clear_text(cluster, there)
             item = there or await networks.create_network(cluster, asked)
         if encrypted.is_encrypted(networks.settings_from_record(item)):
             asked.options[encrypted.OPTION] = "yes"  # as in ``remember_encryption``

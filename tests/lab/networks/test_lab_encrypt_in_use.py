@@ -3,6 +3,7 @@
 import itertools
 import re
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -270,3 +271,21 @@ def test_unconfirmed_update_fails_until_it_is_repeated(operator, stack):
     advice.run(one, command)
     advice.flows(web, db)
     advice.ends(one)
+
+
+@long
+def test_daemon_that_is_killed_during_the_test_leaves_nothing_behind(operator):
+    start_pair(operator)
+    one, two = operator.lab.hosts
+
+    def is_testing():
+        return "tunneltest" in two.run("nft", "list", "tables").stdout
+
+    with firewall(two, f"udp dport {WIREGUARD_PORT} drop"), ThreadPoolExecutor() as pool:
+        update = pool.submit(one.meshctl, *ENCRYPT)
+        wait_for("the test's table", SETTLE_S, is_testing)
+        two.kill()
+        assert "nothing was changed" in update.result().stderr
+    two.start()
+    wait_for("the table's end", advice.NOTICED_S, lambda: not is_testing())
+    assert not is_encrypted(two)

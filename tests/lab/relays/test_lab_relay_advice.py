@@ -71,6 +71,7 @@ def test_a_plain_overlay_says_why_it_cannot_cross_nat(site):
     # The router forwards no port, so advertising its address would cut host2 off.
     assert not any("advertise" in str(complaint) for complaint in complaints(*site.hosts))
     run(one, command)
+    assert not any("plain" in line for host in site.hosts for line in host.status()["health"])
     recovers(site, web, db)
 
 

@@ -121,7 +121,21 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
             continue
         is_current = bound == request["name"] and not dockercli.is_network_obsolete(client, present)
         found[key] = Network(name, request, existing, {} if is_current else present)
+        users = (each for each in project.services if key in project.services[each].get("networks", ()))
+        _check_hosts_may_use(found[key], set().union(*map(placement.hosts, users)))
     return found
+
+
+def _check_hosts_may_use(network: Network, hosts: set[str]) -> None:
+    """Raise Failed if a network would refuse the containers on one of these hosts."""
+    excluded = hosts.intersection(network.existing.get("excluded_hosts", ()))
+    if excluded and network.encryption_update() is None:
+        name = network.existing["name"]
+        raise Failed(
+            f"network {name} is not encrypted, so it would send clear text to the public address of "
+            f"{format_names(excluded)}; nothing was changed",
+            f"run meshctl network update {name} --encrypted, or accept clear text with --no-encrypted",
+        )
 
 
 def build_network_request(config: Record, fixed: Iterable[str], *, encrypted: bool) -> Record:

@@ -143,7 +143,9 @@ async def test_apply_encrypts_and_fails_until_all_hosts_have_confirmed(world):
 async def compose_up(host, folder, setting, name="blue"):
     path = folder / placement.FILE
     path.write_text(f'default = "host1"\n{setting}')
-    project = Project("shop", Path(), {}, {name: {"name": name}}, {}, frozenset())
+    project = Project(
+        "shop", Path(), {"web": {"networks": {name: None}}}, {name: {"name": name}}, {}, frozenset()
+    )
     command = SimpleNamespace(folder=folder, read=lambda: project)
 
     def up():
@@ -171,3 +173,20 @@ async def test_new_project_on_public_hosts_is_encrypted_unless_the_placement_say
     move_to(one, PUBLIC)
     assert is_encrypted(await compose_up(one, tmp_path, "", "shop"))
     assert (await compose_up(one, tmp_path, "encrypted = false", "open")).clear_text == "chosen"
+
+
+async def test_compose_refuses_a_placement_on_an_excluded_host_until_it_decides(world, tmp_path):
+    one, _, three = world.hosts
+    move_to(three, PUBLIC)
+    placed = '[services]\nweb = "host3"'
+    with pytest.raises(Failed, match="clear text to the public address of host3; nothing was changed"):
+        await compose_up(one, tmp_path, placed)
+    assert is_encrypted(await compose_up(one, tmp_path, f"encrypted = true\n{placed}"))
+
+
+async def test_excluded_host_that_runs_the_update_is_tested_too(world):
+    *_, three = world.hosts
+    move_to(three, PUBLIC)
+    three.wireguard.kind = lambda name: ""
+    with pytest.raises(Unavailable, match="host3 has no WireGuard"):
+        await three.features.encryption.encrypt(world.blue)

@@ -164,6 +164,13 @@ async def test_entry_points_encrypt_on_a_public_host_unless_told_not_to(
     assert (network.options, network.clear_text) == ({} if clear_text else {"encrypted": "yes"}, clear_text)
 
 
+@pytest.mark.parametrize("entry_point", [by_create, by_apply, by_docker, by_podman])
+async def test_entry_points_record_the_choice_of_clear_text_on_an_existing_network(host, entry_point):
+    await by_create(host, {})
+    await entry_point(host, {"encrypted": "no"})
+    assert [each.clear_text for each in host.networks.values()] == ["chosen"]
+
+
 def ipam(**pool):
     return {"ipam": {"config": [{"subnet": SUBNET} | pool]}}
 
