@@ -74,8 +74,8 @@ def _build_records(*args):
     "features/hosts/ownaddress.py": """
 _host_facts = host_facts
 
-def host_facts(*args):
-    return msgspec.structs.replace(_host_facts(*args), power=9)
+def host_facts(*args, **named):
+    return msgspec.structs.replace(_host_facts(*args, **named), power=9)
 """,
     "startup.py": """
 import functools

@@ -147,7 +147,7 @@ def test_a_host_whose_underlay_shrinks_keeps_its_networks_and_says_what_is_lost(
             assert pings(one, before[0].v6, 1150)
 
         def told(each: Host) -> bool:
-            return any("and without IPv6" in line for line in each.status()["health"])
+            return any("and delete all IPv6 addresses" in line for line in each.status()["health"])
 
         for each in lab.hosts:
             wait_for(f"{each.name} says that large packets are lost", 90, lambda each=each: told(each))
