@@ -65,13 +65,10 @@ def measure(lab: Lab, encrypting: Sequence[int], rounds: int) -> None:
     set_netfilter(lab, on=True)
     first, second = lab.hosts
     blue = attach_pair(lab, "blue", "--encrypted")
-    later = attach_pair(lab, "later")
-    first.json("network", "update", "later", "--encrypted")
     cluster = bytes.fromhex(second.status()["cluster"]["id"])
     there = tunnel.address(names.cluster_alias_mark(cluster), bytes.fromhex(second.status()["host"]["id"]))
     pairs = {
         MESHD: Pair(*blue),
-        "encrypted while in use": Pair(*later),
         "WireGuard alone": Pair(first.ns, second.ns, str(ipaddress.ip_address(there))),
     }
     try:
@@ -80,6 +77,12 @@ def measure(lab: Lab, encrypting: Sequence[int], rounds: int) -> None:
             compare("TCP", "Gbit/CPU s", pairs, worth, rounds, to_reach=TO_REACH)
         compare("TCP, 1 stream", "Gbit/s", pairs, lambda pair: pair.tcp(1), rounds, to_reach=TO_REACH)
         compare("ping", "us", pairs, Pair.ping, rounds, less_is_better=True, to_reach=TO_REACH)
+        # This comes last, because it also changes the MTU of the hosts' own streams in the tunnel.
+        pairs.pop("WireGuard alone").close()
+        later = attach_pair(lab, "later")
+        first.json("network", "update", "later", "--encrypted")
+        pairs["encrypted while in use"] = Pair(*later)
+        compare("TCP, 1 stream", "Gbit/s", pairs, lambda pair: pair.tcp(1), rounds, to_reach=TO_REACH)
     finally:
         for pair in pairs.values():
             pair.close()
