@@ -323,6 +323,7 @@ class PathMtuAdjuster:
             in_tunnel[host] = max_tunnel_packet_size(self._mtus[host], own)
         for host, mtu in in_tunnel.items():
             routes[Route(wireguard, tunnel.address(cluster.mark, host), b"", table=tunnel.LOCAL_TABLE)] = mtu
+        self.routes.set_route_mtus(routes)  # before any wait, or they would queue behind the slow nftables
         # A host's entry MAC is the same on all networks, so frames of any network in use may get the mark.
         filtered = {*self._used} if limited else set()
         known = [*cluster.networks]
@@ -331,7 +332,6 @@ class PathMtuAdjuster:
         in_kernel_thread = cluster.reconciler.in_kernel_thread
         copies = await in_kernel_thread(kernel.tunnel_routes.copies, own, mtus) if mtus else []
         self.routes.set_tunnel_routes(copies, ports)
-        self.routes.set_route_mtus(routes)
         await cluster.reconciler.settled()  # a network that has just come into use needs its devices first
         if refresh:
             await in_kernel_thread(kernel.tunnel_routes.invalidate_socket_routes)
