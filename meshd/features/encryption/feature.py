@@ -31,9 +31,8 @@ class EncryptionFeature(Feature):
             return EncryptionRollout(cluster, served, narrow_paths, self._rules)
 
         self._cluster = cluster
-        self._rules = (
-            rules.create_ruleset()
-        )  # not lazy, so that a start deletes the table that a crash has left
+        # The ruleset is not lazy, so that a start deletes the table that a crash has left.
+        self._rules = rules.create_ruleset()
         self._rollout = LazyPart(cluster, build, {})
 
     async def check(self, network: NetworkId) -> None:

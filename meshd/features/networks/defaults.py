@@ -12,6 +12,7 @@ from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.lan import LAN_DRIVERS, is_ipvlan_l3, parent_of, parse_vlan_name
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
+from meshd.features.networks import cleartext
 from meshd.model import Network
 from meshd.system.agent.cluster import Cluster
 
@@ -62,14 +63,15 @@ def gateway_warnings(
 
 
 async def creation_warnings(cluster: Cluster, network: Network, request: NetworkRequest) -> list[str]:
-    """Warn of a new network's settings that may not work on this host."""
+    """Warn of a new network's settings that may not work on this host, or that the user may not expect."""
     if network.driver not in LAN_DRIVERS:
         hops = await cluster.reconciler.in_kernel_thread(cluster.kernel.default_routes)
         ipv6_only = {hop.version for hop in hops} == {6}
-        if not ipv6_only or has_ipv6(network) or not has_default_route(network):
-            return []
-        what = f"this host has no IPv4 default route, so its containers on {network.name} have no way out"
-        return [f"{what}: if they need one, recreate the network with --ipv6"]
+        warnings = []
+        if ipv6_only and not has_ipv6(network) and has_default_route(network):
+            what = f"this host has no IPv4 default route, so its containers on {network.name} have no way out"
+            warnings.append(f"{what}: if they need one, recreate the network with --ipv6")
+        return [*warnings, *cleartext.creation_warnings(cluster, network, request)]
     parent, routers = await read_parent(cluster, parent_of(network))
     given = {str(parse_address(text)) for text in request.gateways}
     defaults = [subnet.gateway for subnet in network.subnets if subnet.gateway not in given]

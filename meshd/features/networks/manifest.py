@@ -183,7 +183,6 @@ class NetworkSection(Section):
                 request = msgspec.structs.replace(self._wanted[name], subnets=subnets)
                 await create_under_lock(self._cluster, self._cluster_lock, request, target.id)
                 self._run.warnings += await creation_warnings(self._cluster, target.network, request)
-                self._run.warnings += cleartext.creation_warnings(self._cluster, target.network, request)
             if target.restore:
                 await adopted.restore_name(self._cluster, self._wanted[name])
             for update in target.updates:
@@ -209,8 +208,8 @@ class NetworkSection(Section):
 
 
 def _parse_network_table(name: str, table: TomlTable) -> NetworkRequest:
-    off = {key: "no" for key in SWITCHES if key in table.values}
     on = {key: "yes" for key in SWITCHES if table.read_bool(key)}
+    off = {key: "no" for key in SWITCHES if key in table.values and key not in on}
     return NetworkRequest(
         name=name,
         driver=table.text("driver", "bridge" if name == "bridge" else "overlay"),

@@ -4,7 +4,7 @@ import msgspec
 
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.networks import cleartext, defaults, networks, update, views
+from meshd.features.networks import defaults, networks, update, views
 from meshd.features.networks.ensure import ensure_network
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.views import NetworkDetail, NetworkShape
@@ -34,10 +34,8 @@ async def _create_network(
     item, new = await ensure_network(cluster, cluster_lock, body)
     detail = views.network_detail(cluster, item)
     network = networks.settings_from_record(item)
-    if new:
-        warnings = await defaults.creation_warnings(cluster, network, body)
-        warnings += cleartext.creation_warnings(cluster, network, body)
-        detail = msgspec.structs.replace(detail, warnings=warnings or msgspec.UNSET)
+    if new and (warnings := await defaults.creation_warnings(cluster, network, body)):
+        detail = msgspec.structs.replace(detail, warnings=warnings)
     return CreateResult(detail, new)
 
 

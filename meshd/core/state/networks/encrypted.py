@@ -35,9 +35,9 @@ def with_encryption(network: Network) -> Network:
     return msgspec.structs.replace(network, options=options, clear_text=ENDING, oversized=True)
 
 
-def update_command(network: Network, flag: str = "--encrypted") -> str:
-    """Return the command that encrypts a network in use, or with --no-encrypted accepts clear text."""
-    return shell.meshctl("network", "update", network.name, flag)
+def update_command(network: Network) -> str:
+    """Return the command that encrypts a network in use."""
+    return shell.meshctl("network", "update", network.name, "--encrypted")
 
 
 def is_plain_by_default(network: Network) -> bool:
