@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +19,7 @@ from meshctl.lab.daemon import tail
 from meshctl.lab.host import Host
 from tests.lab import forked
 from tests.lab.labtools import Attach, Attached, NewNetwork
+from tests.support.advice import Operator
 
 TOOLS = ("ip", "bridge", "nft", "ping", "tcpdump", "setpriv")
 
@@ -125,6 +127,18 @@ def _every_kernel_is_as_desired_afterwards(request: pytest.FixtureRequest) -> It
     for host in hosts:
         if host.alive:
             host.wait_in_sync()
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as made:
+        yield made
+
+
+@pytest.fixture
+def operator(tmp_path: Path, stack: ExitStack) -> Operator:
+    """Builds a lab for one test alone."""
+    return Operator(tmp_path, stack)
 
 
 _numbers = itertools.count(1)

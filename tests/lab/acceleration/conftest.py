@@ -1,6 +1,6 @@
 """Two hosts that accelerate packets, with br_netfilter on if the kernel has it."""
 
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -25,12 +25,6 @@ def all_tracked(hosts):
     """The default of firewall.tracking, whatever MESHD_TRACKING says."""
     with tracking("all", *hosts):
         yield
-
-
-@pytest.fixture
-def stack():
-    with ExitStack() as made:
-        yield made
 
 
 @pytest.fixture

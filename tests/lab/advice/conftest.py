@@ -6,21 +6,13 @@ With MESHD_RECORD=1, each test that passes also saves the evidence of its traces
 import json
 import os
 import tempfile
-from contextlib import ExitStack
 
 import pytest
 
 from meshctl.lab.files import LAB_UID
 from tests.recorded import files, recorder
-from tests.support.advice import Operator
 
 PASSED = pytest.StashKey[bool]()
-
-
-@pytest.fixture
-def operator(tmp_path):
-    with ExitStack() as stack:
-        yield Operator(tmp_path, stack)
 
 
 @pytest.fixture(scope="session", autouse=True)

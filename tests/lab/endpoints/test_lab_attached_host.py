@@ -2,7 +2,7 @@
 
 import json
 import re
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -25,12 +25,6 @@ LARGE = 5000  # bytes, so that UDP needs fragments
 
 
 @pytest.fixture
-def stack():
-    with ExitStack() as made:
-        yield made
-
-
-@pytest.fixture
 def join(stack, new_network):
     """``join(host, network, *flags)`` attaches a host, which then answers on port 8000."""
 
@@ -46,11 +40,6 @@ def join(stack, new_network):
 def tunnels(lab2):
     with wireguard.on_hosts(*lab2.hosts):
         yield
-
-
-@pytest.fixture
-def operator(tmp_path, stack):
-    return advice.Operator(tmp_path, stack)
 
 
 def attach_host(stack, host, network="blue"):

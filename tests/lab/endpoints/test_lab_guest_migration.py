@@ -1,7 +1,7 @@
 """A guest's endpoint follows its migration, whatever fails meanwhile."""
 
 import time
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -16,17 +16,6 @@ from tests.support.safety import promise
 from tests.support.sockets import Server, answers, connect, exchange
 
 long = pytest.mark.long
-
-
-@pytest.fixture
-def stack():
-    with ExitStack() as made:
-        yield made
-
-
-@pytest.fixture
-def operator(tmp_path, stack):
-    return advice.Operator(tmp_path, stack)
 
 
 @pytest.fixture(scope="module")

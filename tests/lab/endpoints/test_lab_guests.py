@@ -3,7 +3,7 @@
 import re
 import socket
 import struct
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 
 import pytest
 
@@ -30,17 +30,6 @@ from tests.support.sockets import (
 long = pytest.mark.long
 LAN = [wires.address(wires.GATEWAY_NUMBER, family) for family in (4, 6)]
 LARGE = 5000  # bytes, so that UDP needs fragments
-
-
-@pytest.fixture
-def stack():
-    with ExitStack() as made:
-        yield made
-
-
-@pytest.fixture
-def operator(tmp_path, stack):
-    return advice.Operator(tmp_path, stack)
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
@@ -45,12 +44,6 @@ class Watcher:
         self._process.wait(30)
         seen = self._answered()
         return sorted(set(range(1, max(seen))) - seen)
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as made:
-        yield made
 
 
 def knows(host: Host, name: str) -> bool:

@@ -1,7 +1,7 @@
 """A host on which meshd and another program use different versions of nft."""
 
 import subprocess
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -30,12 +30,6 @@ def install(lab2):
         host.stop()
         host.run("nft", "flush ruleset")
     host.start()
-
-
-@pytest.fixture
-def stack():
-    with ExitStack() as opened:
-        yield opened
 
 
 def nft(host, release, *words):

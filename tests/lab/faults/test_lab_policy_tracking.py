@@ -1,7 +1,7 @@
 """Open connections under a policy, through address translation, restarts, flushes and changes of version."""
 
 import time
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -20,12 +20,6 @@ pytestmark = pytest.mark.long
 BEFORE_TRACKING = "0.1.0 (third)"
 OTHER_TRACKING = "0.2.1807"  # has other rules for the same sets, and cannot read a compressed log
 HIGH = 50051
-
-
-@pytest.fixture
-def stack():
-    with ExitStack() as made:
-        yield made
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """``firewall.tracking = "isolated"`` through reloads, isolations, flushes and rollbacks."""
 
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -11,12 +11,6 @@ from tests.support.forgetting import TABLE, abort, assert_senders_are_reset, ent
 from tests.support.lab_services import set_br_netfilter, site_in
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange, socket_in
-
-
-@pytest.fixture
-def stack():
-    with ExitStack() as made:
-        yield made
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import itertools
 import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
@@ -28,17 +28,6 @@ ENCRYPT = ("network", "update", "blue", "--encrypted")
 PADDING = b"?" * 40  # a part of each large request
 SIZES = (1400, 8000)  # one packet that exceeds the tunnel's room, and several
 PING_EVERY_MS = 10
-
-
-@pytest.fixture
-def stack():
-    with ExitStack() as made:
-        yield made
-
-
-@pytest.fixture
-def operator(tmp_path, stack):
-    return advice.Operator(tmp_path, stack)
 
 
 def start_pair(operator, hosts=2):

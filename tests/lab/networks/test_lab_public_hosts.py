@@ -1,6 +1,5 @@
 """Hosts with public addresses send no clear text unless the user has chosen it."""
 
-from contextlib import ExitStack
 
 import pytest
 
@@ -16,12 +15,6 @@ from tests.support.sockets import SILENCE_S, ask
 
 long = pytest.mark.long
 PUBLIC = "192.0.3"  # documentation addresses do not count as public, and the lab has no way out
-
-
-@pytest.fixture
-def operator(tmp_path):
-    with ExitStack() as stack:
-        yield advice.Operator(tmp_path, stack)
 
 
 def build(operator, *kinds):

@@ -2,13 +2,13 @@
 
 import http.client
 import json
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
 from meshctl.lab.host import wait_for
 from meshd.core.plan.names import FEED_PORT, NAME_SERVERS
-from tests.support.advice import Operator, ends, printed, run
+from tests.support.advice import ends, printed, run
 from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect
 
@@ -17,12 +17,6 @@ pytestmark = pytest.mark.long
 V4, V6 = NAME_SERVERS
 DUAL = ("--subnet", "10.1.0.0/24", "--subnet", "fd00:1::/64")
 SOON_S = 60.0
-
-
-@pytest.fixture
-def operator(tmp_path):
-    with ExitStack() as stack:
-        yield Operator(tmp_path, stack)
 
 
 def turn(host, **feeds):

@@ -1,7 +1,7 @@
 """Published services with real packets: addresses, port ranges, spreading, and affinity while replicas change."""
 
 import itertools
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -23,12 +23,6 @@ CLIENTS = [f"192.0.2.{number}" for number in range(110, 170)]
 @pytest.fixture
 def site(lab3, new_network, attach):
     with site_in(lab3, attach) as made:
-        yield made
-
-
-@pytest.fixture
-def stack():
-    with ExitStack() as made:
         yield made
 
 
