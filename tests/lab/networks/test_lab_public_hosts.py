@@ -1,6 +1,5 @@
 """Hosts with public addresses send no clear text unless the user has chosen it."""
 
-
 import pytest
 
 from meshctl.lab import wires
