@@ -12,9 +12,10 @@ from meshctl.lab import wires
 from tests.lab import dnssite
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, socket_in
 
-PUBLIC = [f"192.0.2.{last}" for last in range(110, 120)]
-PUBLIC6 = [f"2001:db8::{last}" for last in range(110, 120)]
+PUBLIC = [f"198.51.100.{last}" for last in range(110, 120)]
+PUBLIC6 = [f"2001:db8:100::{last}" for last in range(110, 120)]
 PRIVATE, PRIVATE6, LINK_LOCAL = "172.31.9.1", "fd99::1", "169.254.77.1"
+ON_LAN, ON_LAN6 = "192.0.2.110", "2001:db8::110"  # public, but in the hosts' own subnets
 PORT, OTHER_PORT, UDP_PORT = 8000, 8001, 8002
 
 
@@ -47,7 +48,7 @@ def outside_of(lab):
     with contextlib.ExitStack() as stack:
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(dnssite, "replies", zone.replies)
         stack.enter_context(dnssite.site_on(lab))
-        ips = [*PUBLIC, *PUBLIC6, PRIVATE, PRIVATE6, LINK_LOCAL]
+        ips = [*PUBLIC, *PUBLIC6, PRIVATE, PRIVATE6, LINK_LOCAL, ON_LAN, ON_LAN6]
         wires.batch(lan, [f"addr add {ip} dev {wires.LAN_BRIDGE}" + " nodad" * (":" in ip) for ip in ips])
         for host in lab.hosts:
             wires.batch(host.ns, [f"route add {ip} dev eth0" for ip in (PRIVATE, PRIVATE6, LINK_LOCAL)])

@@ -234,7 +234,7 @@ def test_the_internet_leaves_out_private_addresses_the_hosts_and_the_exceptions(
     hosts = ["192.0.2.1", "192.0.2.2", "2001:db8::1", "2001:db8::2", second]
     others = [PUBLIC[2], PUBLIC6[2], PRIVATE, PRIVATE6, LINK_LOCAL, *hosts, *db.ips]
     assert [ip for ip in others if not reaches(web.ns, ip)] == []
-    net.allow("web", "internet", "--except", "192.0.2.112/31", "--except", PUBLIC6[2])
+    net.allow("web", "internet", "--except", "198.51.100.112/31", "--except", PUBLIC6[2])
     net.policy("isolate", "--egress")
     wait_for("host1 knows host2's new address", 60, lambda: is_dropped(web.ns, second))
     with promise("the policy drops what it does not allow"):
