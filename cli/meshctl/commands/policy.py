@@ -87,6 +87,7 @@ def policy() -> None:
 
     A selector is an endpoint's name, a service, a Compose project's service (shop/db), labels that must all
     match (app=web,tier=front), a CIDR, domain:NAME, domain:*.NAME, host, outside, internet, or '*'.
+    domain: opens only public addresses; for a domain of your own with private ones, write internal-domain:.
     """
 
 
@@ -270,7 +271,9 @@ def _print_suggestion_notes(flows: list[Record]) -> None:
             f"no rule is suggested for {', '.join(left[:3])}{more}: one end is not a known endpoint, "
             "or has no name or label that sets it apart"
         )
-    if any("--to domain:" in flow["remedy"] for flow in flows):
+    if any("--to internal-domain:" in flow["remedy"] for flow in flows):
+        warn("internal-domain: lets a domain's owner open your LAN, so use it only if the domain is yours")
+    if any(re.search("--to (internal-)?domain:", flow["remedy"]) for flow in flows):
         note("a domain rule covers only later lookups: let the callers reconnect before you end the audit")
     if any(re.search(r"--to (\d+\.|[0-9a-f]+:)", flow["remedy"]) for flow in flows):
         note("an address may change: if the caller looks it up by name, use --to domain:NAME instead")

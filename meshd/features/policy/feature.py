@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, ClassVar
 
 from meshd.core.plan import names
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.internet import public_host_addresses
 from meshd.core.state.rulings import Flow, PolicyVerdict
 from meshd.core.state.store import Change
 from meshd.features.apply.section import ManifestRunState, Section
@@ -30,6 +29,7 @@ from meshd.features.policy.enforce.ledger import EnforcedChangeLedger
 from meshd.features.policy.enforce.tracker import ConnectionTracker
 from meshd.features.policy.enforce.untracked import StaleEntryRemover, record_incomplete
 from meshd.features.policy.model import records, requests
+from meshd.features.policy.model.internal import InternalAddresses
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.policy.model.servicepeers import compose_owner_labels, policy_service
 from meshd.features.policy.nftables.kubeproxy import KubeProxyRuleset
@@ -211,7 +211,7 @@ class PolicyFeature(Feature):
             jobs=[
                 PeriodicJob(partial(enforceable.update_evasion_alarms, cluster, policies)),
                 PeriodicJob(partial(barrier.update_alarm, cluster)),
-                PeriodicJob(recorder.read, polls=lambda: recorder.in_use),
+                PeriodicJob(recorder.read_and_report, polls=lambda: recorder.in_use),
             ],
             queries=[
                 propagation.QUERY.make_handler(
@@ -301,7 +301,7 @@ class PolicyFeature(Feature):
         rules = self.domain_rules
         tables = self.enforcer.tables
         tables.lookups, rules.on_change = rules.lookups, tables.resolved_names_changed
-        tables.host_addresses = lambda: public_host_addresses(cluster.hosts.values())
+        tables.internal_addresses = lambda: InternalAddresses.of(cluster.hosts.values())
 
         def endpoint_changed(change: Change) -> None:
             if isinstance(endpoint := change.body or change.former, Endpoint) and endpoint.host == cluster.me:

@@ -210,7 +210,7 @@ def _still_denied_flows(
         group = text_ip(flow.group) if flow.group else ""
         exact = (
             suggester.caller(source.peer(), callers[_called_address(flow)]),
-            group or suggester.called(destination.peer(), flow.protocol, flow.target),
+            group or suggester.called(ends.peer(destination), flow.protocol, flow.target),
         )
         if flow.network_policies is not None:
             exact = "", ""

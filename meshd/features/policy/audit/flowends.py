@@ -7,12 +7,13 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.core.plan import names
-from meshd.core.state.internet import is_public, public_host_addresses
+from meshd.core.state.internet import is_public
 from meshd.features.policy.audit.deniedsets import KernelDeniedFlow
 from meshd.features.policy.audit.history import DeniedFlowKey, End
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains.replies import DomainRuleEnforcer
 from meshd.features.policy.model.decide import EGRESS, decide_flow_verdict
+from meshd.features.policy.model.internal import InternalAddresses
 from meshd.features.policy.model.peers import FlowPeer, PeerRole, peer_from_address, peer_from_endpoint
 from meshd.features.policy.nftables import groups
 from meshd.model import Endpoint, EndpointId, NetworkId, text_ip, text_mac
@@ -95,8 +96,8 @@ class FlowEndResolver:
         if flow.network_policies is not None:
             return idle_s < ENDED_S if self._other.has_ended(flow) else self._other.denying(flow) is not None
         policy = self._policies.of(flow.network)
-        source = self._end_as_peer(flow.source)
-        destination = self._end_as_peer(flow.destination)
+        source = self.peer(flow.source)
+        destination = self.peer(flow.destination)
         if flow.group and groups.may_send_to_group(policy, source, flow.group, flow.protocol, flow.target):
             return False
         if policy.selectors.domains and destination.role is PeerRole.OUTSIDE:
@@ -107,11 +108,13 @@ class FlowEndResolver:
         verdict = decide_flow_verdict(policy, source, destination, flow.protocol, flow.target)
         return flow.direction in verdict.dropped + verdict.audited
 
-    def _end_as_peer(self, end: End) -> FlowPeer:
+    def peer(self, end: End) -> FlowPeer:
+        """Describe a recorded end in the terms that selectors match, given today's hosts."""
         peer = end.peer()
         if peer.role is not PeerRole.OUTSIDE:
             return peer
-        return peer._replace(internet=is_public(peer.ip) and peer.ip not in self._hosts)
+        internet = is_public(peer.ip) and peer.ip not in self.internal.hosts
+        return peer._replace(internet=internet, internal=self.internal.include(peer.ip))
 
     def _identify_address_owner(self, network: NetworkId, ip: bytes, at: float) -> End:
         """Identify who had an address: a service, an endpoint, a host or something else."""
@@ -133,8 +136,9 @@ class FlowEndResolver:
         return End(text_mac(mac), PeerRole.UNKNOWN)
 
     @cached_property
-    def _hosts(self) -> frozenset[bytes]:
-        return frozenset(public_host_addresses(self._tables.hosts.values()))
+    def internal(self) -> InternalAddresses:
+        """The addresses that a ``domain:`` rule does not open."""
+        return InternalAddresses.of(self._tables.hosts.values())
 
     @cached_property
     def _devices(self) -> _Holders:

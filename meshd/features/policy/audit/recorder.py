@@ -15,6 +15,7 @@ import trio
 from meshd.core.plan.elements import SetElementKey
 from meshd.core.state.store import Change
 from meshd.errors import KernelError, StateError
+from meshd.features.policy.audit import internaldomains
 from meshd.features.policy.audit.deniedsets import DENIED_SETS, KernelDeniedFlow, parse_denied_element
 from meshd.features.policy.audit.flowends import FlowEndResolver, KnownEndpoint
 from meshd.features.policy.audit.history import DeniedFlowHistory, DeniedFlowKey, End, SavedHistory, Seen
@@ -100,6 +101,13 @@ class DeniedFlowRecorder:
     def ends(self, former: Iterable[KnownEndpoint] = ()) -> FlowEndResolver:
         """Return an object that identifies and judges flows as of now."""
         return FlowEndResolver(self._ctx, self._domain_rules, former)
+
+    async def read_and_report(self) -> None:
+        """Read the kernel's denied flows, and update the alarm that depends on them. Raises KernelError."""
+        await self.read()
+        async with self.lock:
+            alarm = internaldomains.find_alarm(self._ctx, self.history, self.ends(), self._unix_time())
+        self._ctx.cluster.alarms.update(internaldomains.INTERNAL_DOMAIN, alarm)
 
     async def read(self) -> None:
         """Move the kernel's denied flows into the history. Raises KernelError."""

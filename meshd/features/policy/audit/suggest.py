@@ -13,6 +13,7 @@ from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.features.policy.model.selectors import (
     DOMAIN_PREFIX,
     HOST,
+    INTERNAL_DOMAIN_PREFIX,
     INTERNET_WORD,
     KEYWORDS,
     OUTSIDE,
@@ -84,7 +85,8 @@ class SelectorSuggester:
             ]
             for backends in _matching_selectors(serving, peer):
                 return self._selector_text(backends)
-        return f"{DOMAIN_PREFIX}{peer.domains[0]}" if peer.domains else self.caller(peer)
+        prefix = INTERNAL_DOMAIN_PREFIX if peer.internal else DOMAIN_PREFIX
+        return prefix + peer.domains[0] if peer.domains else self.caller(peer)
 
     def _candidates(self, peer: FlowPeer) -> Iterator[Selector]:
         """Yield selectors that match an endpoint, best first."""

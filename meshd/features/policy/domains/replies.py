@@ -21,7 +21,7 @@ from meshd.features.policy.domains import lookupfiles
 from meshd.features.policy.domains.lookups import ANSWERS_MAX, EndpointDnsAnswers, expiry_from_ttl
 from meshd.features.policy.model.peers import PeerRole, peer_from_address
 from meshd.features.policy.model.records import PoliciesByNetwork, PolicyUpdate
-from meshd.features.policy.model.selectors import SelectorKind, is_domain_name, matching_domain_selectors
+from meshd.features.policy.model.selectors import DOMAIN_KINDS, is_domain_name, matching_domain_selectors
 from meshd.model import EndpointId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -209,7 +209,7 @@ class DomainRuleEnforcer:
 
     def _policy_changed(self, update: PolicyUpdate) -> None:
         permits = (*update.permits.added, *update.permits.removed)
-        if any(each.destination.form is SelectorKind.DOMAIN for each in permits):
+        if any(each.destination.form in DOMAIN_KINDS for each in permits):
             self._networks = self._by_address = None
             self._resolver.forget()  # a cached reply for a static name would bypass the watch
 

@@ -1,15 +1,17 @@
 """Answers "may FROM reach TO?", where each end can stand for many endpoints or addresses. No I/O."""
 
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from meshd.core.plan import portranges
 from meshd.core.state.internet import NOT_PUBLIC
 from meshd.errors import BadRequest
 from meshd.features.policy.model.decide import EGRESS, INGRESS, Policy, Verdict, decide_flow_verdict
+from meshd.features.policy.model.internal import InternalAddresses
 from meshd.features.policy.model.peers import FlowPeer, PeerRole, peer_from_address, peer_from_endpoint
 from meshd.features.policy.model.selectors import (
+    DOMAIN_KINDS,
     ICMP,
     INTERNET,
     INTERNET_WORD,
@@ -57,7 +59,7 @@ class PolicySnapshot(NamedTuple):
     endpoints: Sequence[Endpoint] = ()
     resolvers: Sequence[bytes] = ()  # the DNS servers of this host
     published: Mapping[str, tuple[str, ...]] = {}  # the published ports of each service, by its name
-    hosts: Set[bytes] = frozenset()  # the hosts' own public addresses
+    internal: InternalAddresses = InternalAddresses()  # with the hosts' own public addresses
     # By (an endpoint's address, an outside address): the names that the endpoint has resolved to it.
     resolved: Mapping[tuple[bytes, bytes], tuple[str, ...]] = {}
 
@@ -133,7 +135,10 @@ class PolicySnapshot(NamedTuple):
     def _evaluate_flow(self, source: FlowEnd, destination: FlowEnd, port: ProtocolPortRange) -> FlowOutcome:
         """Judge one flow. If the destination's service has this port, judge it as a call to the service."""
         if names := self.resolved.get((source.peer.ip, destination.peer.ip)):
-            destination = destination._replace(peer=destination.peer._replace(domains=names))
+            internal = self.internal.include(destination.peer.ip)
+            destination = destination._replace(
+                peer=destination.peer._replace(domains=names, internal=internal)
+            )
         service = self.policy.services.get(destination.service)
         target = None if service is None else service.targets.get((port.protocol, port.first))
         verdict = decide_flow_verdict(
@@ -171,13 +176,17 @@ class PolicySnapshot(NamedTuple):
             yield from (each for each in self._endpoints(selector) if not matches(backends, each.peer))
         elif selector.form in (SelectorKind.NAME_OR_SERVICE, SelectorKind.NAME, SelectorKind.LABELS):
             yield from [*self._endpoints(selector)] or [_hypothetical_endpoint(selector)]
-        elif selector.form is SelectorKind.DOMAIN:
+        elif selector.form in DOMAIN_KINDS:
             below = (
-                each
+                selector._replace(value=each.value)
                 for each in self.policy.selectors.domains
                 if selector in matching_domain_selectors(each.value)
             )
-            yield from self._domains([selector, *below])
+            if selector.form is SelectorKind.DOMAIN:
+                yield from self._domains([selector, *below])
+            else:
+                for each in (selector, *below):
+                    yield FlowEnd(str(each), FlowPeer(PeerRole.OUTSIDE, domains=(each.value,), internal=True))
         else:
             yield from self._endpoints(selector)
             yield from self._addresses(selector)
@@ -224,7 +233,7 @@ class PolicySnapshot(NamedTuple):
         if internet := [
             each for each in (selector, *self.policy.selectors) if each.form is SelectorKind.INTERNET
         ]:
-            holes = [*NOT_PUBLIC, *map(ipaddress.ip_network, sorted(self.hosts))]
+            holes = [*NOT_PUBLIC, *map(ipaddress.ip_network, sorted(self.internal.hosts))]
             holes += (hole for each in internet for hole in excluded_cidrs(each))
             prefixes += (each for each in holes if each.version in {subnet.version for subnet in subnets})
         ips = [ipaddress.ip_address(subnet.gateway).packed for subnet in self.network.subnets]
@@ -235,7 +244,7 @@ class PolicySnapshot(NamedTuple):
         taken = {ip for endpoint in self.endpoints for ip in endpoint.ips}
         services = {ip: name for name, each in self.policy.services.items() for ip in each.ips}
         for ip in dict.fromkeys(ips):
-            peer = peer_from_address(self.network, ip, self.hosts)
+            peer = peer_from_address(self.network, ip, self.internal.hosts)
             if ip in taken or not matches(selector, peer):
                 continue
             if ip in services:
@@ -296,7 +305,12 @@ def describe_flow_outcome(outcome: FlowOutcome) -> str:
             f"{(source if each == EGRESS else destination).name} is isolated for {each}"
             for each in directions
         )
-        return f"{flow}: {isolated}{'' if verdict.dropped else ' in audit mode'}, and no rule allows it"
+        reason = f"{flow}: {isolated}{'' if verdict.dropped else ' in audit mode'}, and no rule allows it"
+        if destination.peer.internal:
+            reason += (
+                " (domain: opens only public addresses; use internal-domain: only if the domain is yours)"
+            )
+        return reason
     if verdict.rules:
         return f"{flow}: rule {short_id(verdict.rules[0])} allows it"
     return f"{flow}: neither end is isolated in that direction"

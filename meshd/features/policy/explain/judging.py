@@ -29,6 +29,7 @@ from meshd.features.policy.explain.snapshots import (
 from meshd.features.policy.explain.summary import Judgement, combine_policy_verdicts, summarize_outcomes
 from meshd.features.policy.model.peers import PeerRole, peer_from_address, peer_from_endpoint
 from meshd.features.policy.model.selectors import (
+    DOMAIN_KINDS,
     ICMP,
     OUTSIDE,
     TCP,
@@ -182,7 +183,7 @@ async def _resolve_kube_service_call(
 ) -> ServiceCall | None:
     """Return the call, if the destination is a Kubernetes Service. Raises NotFound, Unavailable."""
     source, called = ends
-    if called.form is SelectorKind.DOMAIN and (hint := kubernetes_service_hint(called.value)):
+    if called.form in DOMAIN_KINDS and (hint := kubernetes_service_hint(called.value)):
         raise NotFound(
             f"{called.value} is the name of a Kubernetes Service, which meshd does not resolve", hint
         )

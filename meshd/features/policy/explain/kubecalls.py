@@ -32,7 +32,7 @@ def own_policy_outcomes(
 
     def party(ip: str) -> FlowEnd:
         return parties.get(ip) or FlowEnd(
-            ip, peer_from_address(scene.network, ip_address(ip).packed, scene.hosts)
+            ip, peer_from_address(scene.network, ip_address(ip).packed, scene.internal.hosts)
         )
 
     def judge(source: FlowEnd, destination: str, ports: ProtocolPortRange, side: str) -> FlowOutcome:

@@ -3,7 +3,6 @@
 import ipaddress
 from collections.abc import Iterable, Mapping
 
-from meshd.core.state.internet import public_host_addresses
 from meshd.errors import Unavailable
 from meshd.features.dns.server import Resolver
 from meshd.features.hosts import queries
@@ -12,6 +11,7 @@ from meshd.features.policy.domains import replies
 from meshd.features.policy.explain.examine import (
     PolicySnapshot,
 )
+from meshd.features.policy.model.internal import InternalAddresses
 from meshd.features.policy.model.peers import PeerRole, peer_from_address
 from meshd.features.policy.model.selectors import (
     Selector,
@@ -30,9 +30,14 @@ def build_policy_snapshot(
         endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
     ports = {each.name: each.published for each in ctx.service_table.on(network).values()}
     policy = ctx.policies.of(network)
-    hosts = public_host_addresses(cluster.hosts.values())
+    internal = InternalAddresses.of(cluster.hosts.values())
     return PolicySnapshot(
-        cluster.networks[network], policy, [*endpoints], always_allowed_resolvers(ctx.resolver), ports, hosts
+        cluster.networks[network],
+        policy,
+        [*endpoints],
+        always_allowed_resolvers(ctx.resolver),
+        ports,
+        internal,
     )
 
 

@@ -20,6 +20,7 @@ from meshd.features.policy.model.decide import Policy
 from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
 from meshd.features.policy.model.selectors import (
     DOMAIN_PREFIX,
+    INTERNAL_DOMAIN_PREFIX,
     ProtocolPortRange,
     Selector,
     SelectorKind,
@@ -90,8 +91,9 @@ def summarize_outcomes(
         )
     if verdict.dropped and any(each.verdict.allowed for each in outcomes):
         reason += "; other flows between them are allowed"
-    by_name = any(snapshot.policy.rules[each].destination.startswith(DOMAIN_PREFIX) for each in verdict.rules)
-    if verdict.rules and worst.destination.name.startswith(DOMAIN_PREFIX) and not by_name:
+    rules_to = (snapshot.policy.rules[each].destination for each in verdict.rules)
+    at_any_address = any(each.startswith(INTERNAL_DOMAIN_PREFIX) for each in rules_to)
+    if verdict.rules and worst.destination.name.startswith(DOMAIN_PREFIX) and not at_any_address:
         reason += ", if the name has a public address"
     if note := unmatched_selectors_note([worst]):
         reason += f" ({note})"

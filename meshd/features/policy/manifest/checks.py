@@ -1,6 +1,6 @@
 """Runs a file's tests on the future policy, and warns about selectors that match nothing. No I/O."""
 
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -14,6 +14,7 @@ from meshd.features.policy.explain.examine import (
 )
 from meshd.features.policy.manifest.document import DeclaredPolicy, FlowExpectation
 from meshd.features.policy.model import spelling
+from meshd.features.policy.model.internal import InternalAddresses
 from meshd.features.policy.model.order import State
 from meshd.features.policy.model.selectors import Selector
 from meshd.features.policy.model.unmatched import (
@@ -41,7 +42,7 @@ def run_policy_tests(
     source: SourceFile,
     networks: Sequence[tuple[DeclaredPolicy, NetworkServiceChanges, State]],
     resolvers: Sequence[bytes],
-    hosts: Set[bytes],
+    internal: InternalAddresses,
 ) -> CheckResult:
     """Run the file's tests, and look for selectors that match nothing. Raises Conflict if a test fails.
 
@@ -78,7 +79,7 @@ def run_policy_tests(
         if not wanted.tests:
             continue
         published = {service: settings.published for service, settings in services.items()}
-        scene = PolicySnapshot(target.network, policy.policy(), endpoints, resolvers, published, hosts)
+        scene = PolicySnapshot(target.network, policy.policy(), endpoints, resolvers, published, internal)
         unproven = 0
         for test in wanted.tests:
             absent = [] if test.future else [end for end in test.ends() if end in missing]

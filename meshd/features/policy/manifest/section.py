@@ -7,7 +7,6 @@ from operator import attrgetter
 import msgspec
 import trio
 
-from meshd.core.state.internet import public_host_addresses
 from meshd.errors import BadRequest
 from meshd.features.apply.output import TomlWriter
 from meshd.features.apply.section import Action, ApplyStage, ManifestRunState, Section, Steps
@@ -21,6 +20,7 @@ from meshd.features.policy.explain import snapshots
 from meshd.features.policy.manifest import checks, document
 from meshd.features.policy.manifest.document import DeclaredPolicy
 from meshd.features.policy.model import records, requests, spelling
+from meshd.features.policy.model.internal import InternalAddresses
 from meshd.features.policy.model.order import (
     PolicyChangeOrder,
     State,
@@ -95,8 +95,10 @@ class PolicySection(Section):
         changes = self._services.changes
         networks = [(wanted, changes[name], self._after[name]) for name, wanted in self._wanted.items()]
         resolvers = snapshots.always_allowed_resolvers(self._ctx.resolver)
-        hosts = public_host_addresses(cluster.hosts.values())
-        checked = await trio.to_thread.run_sync(checks.run_policy_tests, source, networks, resolvers, hosts)
+        internal = InternalAddresses.of(cluster.hosts.values())
+        checked = await trio.to_thread.run_sync(
+            checks.run_policy_tests, source, networks, resolvers, internal
+        )
         self._run.tests_passed += checked.passed
         self._run.warnings += checked.warnings
         for _, change, new in networks:

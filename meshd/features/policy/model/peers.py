@@ -36,6 +36,7 @@ class FlowPeer(NamedTuple):
     resolver: bool = False  # this is one of the host's DNS servers; queries to it are redirected to meshd
     internet: bool = False  # this is an outside address that is public, and not a host's own
     domains: tuple[str, ...] = ()  # the DNS names that the caller has resolved to this outside address
+    internal: bool = False  # a domain: rule does not open this outside address (internal.py)
 
 
 def peer_from_endpoint(endpoint: Endpoint, ip: bytes = b"") -> FlowPeer:

@@ -14,6 +14,7 @@ from meshd.features.policy.model.decide import EGRESS, INGRESS, ISOLATABLE, Poli
 from meshd.features.policy.model.records import Entry
 from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import (
+    DOMAIN_KINDS,
     INTERNET_WORD,
     KEYWORDS,
     Selector,
@@ -29,7 +30,7 @@ RULES_MAX = 20_000  # per network
 ISOLATIONS_MAX = 256  # isolations per network; limited because each tombstone lists all other isolations
 POSES = "can send from other endpoints' addresses"
 
-_NO_ENDPOINT = (SelectorKind.HOST, SelectorKind.OUTSIDE, SelectorKind.INTERNET, SelectorKind.DOMAIN)
+_NO_ENDPOINT = (SelectorKind.HOST, SelectorKind.OUTSIDE, SelectorKind.INTERNET, *DOMAIN_KINDS)
 
 
 def build_rule(
@@ -50,7 +51,7 @@ def build_rule(
 
 def check_source_selector(selector: Selector) -> None:
     """Raise BadRequest if a selector cannot describe the side that opens a connection."""
-    if selector.form is SelectorKind.DOMAIN:
+    if selector.form in DOMAIN_KINDS:
         raise BadRequest(
             f"{selector} can only be a destination, because meshd does not learn the name of a caller",
             "select callers by their addresses, as a CIDR",

@@ -25,12 +25,13 @@ SELECTOR_MAX_CHARS = 255
 PORTS_MAX = 64  # limit on the ports and port ranges of one rule
 NAME_PREFIX = "name:"
 DOMAIN_PREFIX = "domain:"
+INTERNAL_DOMAIN_PREFIX = "internal-domain:"
 WILDCARD = "*."
 INTERNET_WORD = "internet"
 SERVICE_INTERNET = "service:internet"  # how to name a service that is called internet
 FORMS = (
     "a selector is a name, a service, PROJECT/SERVICE, labels (app=web,tier=front), a CIDR, domain:NAME, "
-    "host, outside, internet or *"
+    "internal-domain:NAME, host, outside, internet or *"
 )
 
 _NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,62}")
@@ -56,7 +57,8 @@ class SelectorKind(enum.IntEnum):
     NAME = enum.auto()  # endpoints with the given name or alias; written name:NAME
     NAME_OR_SERVICE = enum.auto()  # endpoints with the given name, and backends of the service so named
     INTERNET = enum.auto()  # public outside addresses; written internet:all, then -CIDR for each exception
-    DOMAIN = enum.auto()  # the outside addresses to which the caller resolved a DNS name; written domain:NAME
+    DOMAIN = enum.auto()  # the public addresses to which the caller resolved a DNS name; written domain:NAME
+    INTERNAL_DOMAIN = enum.auto()  # the same, with internal addresses too; written internal-domain:NAME
 
 
 class Selector(NamedTuple):
@@ -69,7 +71,8 @@ class Selector(NamedTuple):
         return _PREFIXES.get(self.form, "") + self.value
 
 
-_PREFIXES = {SelectorKind.NAME: NAME_PREFIX, SelectorKind.DOMAIN: DOMAIN_PREFIX}
+DOMAIN_KINDS = {SelectorKind.DOMAIN: DOMAIN_PREFIX, SelectorKind.INTERNAL_DOMAIN: INTERNAL_DOMAIN_PREFIX}
+_PREFIXES = {SelectorKind.NAME: NAME_PREFIX, **DOMAIN_KINDS}
 
 ANY, HOST, OUTSIDE = (
     Selector(SelectorKind.ANY, "*"),
@@ -101,8 +104,9 @@ def parse_selector(text: str) -> Selector:
     lower = text.lower()
     if lower in KEYWORDS:
         return KEYWORDS[lower]
-    if lower.startswith(DOMAIN_PREFIX):
-        return Selector(SelectorKind.DOMAIN, _parse_domain(text[len(DOMAIN_PREFIX) :]))
+    for kind, prefix in DOMAIN_KINDS.items():
+        if lower.startswith(prefix):
+            return Selector(kind, _parse_domain(text[len(prefix) :], prefix))
     if lower.partition("-")[0] == INTERNET.value:
         return with_exceptions(INTERNET, lower.split("-")[1:])
     name = lower.removeprefix(NAME_PREFIX)
@@ -129,7 +133,7 @@ def is_valid_endpoint_name(text: str) -> bool:
     return bool(_NAME.fullmatch(text))
 
 
-def _parse_domain(text: str) -> str:
+def _parse_domain(text: str, prefix: str) -> str:
     name = text.lower().removesuffix(".")
     parts = name.removeprefix(WILDCARD).split(".")
     if not text.isascii():
@@ -137,10 +141,11 @@ def _parse_domain(text: str) -> str:
     elif "*" in parts[0] and not parts[1:]:
         hint = "to allow every public address, use the selector internet"
     elif parts[-1].isdecimal():
-        hint = f"write an address without {DOMAIN_PREFIX}"
+        hint = f"write an address without {prefix}"
     elif not all(map(_DNS_LABEL.fullmatch, parts)):
         hint = (
-            "write domain:api.example.com, or domain:*.example.com for all names below; give ports separately"
+            f"write {prefix}api.example.com, or {prefix}*.example.com for all names below; "
+            "give ports separately"
         )
     else:
         return name
@@ -152,11 +157,15 @@ def is_domain_name(name: str) -> bool:
     return all(map(_DNS_LABEL.fullmatch, name.split("."))) and not name.rpartition(".")[2].isdecimal()
 
 
-def matching_domain_selectors(name: str) -> Iterator[Selector]:
-    """Yield every DOMAIN selector that matches a DNS name: the name, and a wildcard for each parent."""
-    yield Selector(SelectorKind.DOMAIN, name)
+def matching_domain_selectors(name: str, *, internal: bool = False) -> Iterator[Selector]:
+    """Yield every selector that matches a DNS name: the name, and a wildcard for each parent.
+
+    With ``internal``, yield only those that match the name at an internal address.
+    """
+    kinds = [SelectorKind.INTERNAL_DOMAIN] if internal else [*DOMAIN_KINDS]
+    yield from (Selector(kind, name) for kind in kinds)
     while name := name.partition(".")[2]:
-        yield Selector(SelectorKind.DOMAIN, WILDCARD + name)
+        yield from (Selector(kind, WILDCARD + name) for kind in kinds)
 
 
 def with_exceptions(selector: Selector, texts: Sequence[str]) -> Selector:
@@ -216,8 +225,10 @@ def matches(selector: Selector, peer: FlowPeer) -> bool:
         case SelectorKind.INTERNET:
             left_out = excluded_cidrs(selector) if peer.ip else ()
             return peer.internet and not any(ipaddress.ip_address(peer.ip) in each for each in left_out)
-        case SelectorKind.DOMAIN:
-            return any(selector in matching_domain_selectors(name) for name in peer.domains)
+        case SelectorKind.DOMAIN | SelectorKind.INTERNAL_DOMAIN:
+            return any(
+                selector in matching_domain_selectors(name, internal=peer.internal) for name in peer.domains
+            )
         case _:
             return selector.value in peer.names
 
@@ -233,7 +244,7 @@ class SelectorIndex:
         # Counts the CIDR selectors by (IP version, prefix length).
         self._lengths: Counter[tuple[int, int]] = Counter()
         self.internet: Counter[Selector] = Counter()  # the INTERNET selectors, which differ in exceptions
-        self.domains: Counter[Selector] = Counter()  # the DOMAIN selectors
+        self.domains: Counter[Selector] = Counter()  # the selectors of both DOMAIN_KINDS
         self.multicast: Counter[Selector] = Counter()  # the selectors of single multicast addresses
 
     def __iter__(self) -> Iterator[Selector]:
@@ -252,7 +263,7 @@ class SelectorIndex:
                 _adjust_count(self.multicast, selector, change)
         elif selector.form is SelectorKind.INTERNET:
             _adjust_count(self.internet, selector, change)
-        elif selector.form is SelectorKind.DOMAIN:
+        elif selector.form in DOMAIN_KINDS:
             _adjust_count(self.domains, selector, change)
         elif selector.form is SelectorKind.LABELS:
             parts = selector.value.split(",")
@@ -266,7 +277,11 @@ class SelectorIndex:
         found += (Selector(SelectorKind.LABELS, path) for path in self._matching_label_paths("", peer.labels))
         if peer.role is PeerRole.OUTSIDE:
             found += (each for each in self.internet if matches(each, peer))
-            found += (each for name in peer.domains for each in matching_domain_selectors(name))
+            found += (
+                each
+                for name in peer.domains
+                for each in matching_domain_selectors(name, internal=peer.internal)
+            )
         if peer.ip and self._lengths:
             ip = ipaddress.ip_address(peer.ip)
             found += (

@@ -19,10 +19,12 @@ from meshd.core.state.families import ip_version_of
 from meshd.core.state.internet import NOT_PUBLIC
 from meshd.features.policy.domains.lookups import ResolvedNames
 from meshd.features.policy.model.decide import Policy
+from meshd.features.policy.model.internal import InternalAddresses
 from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.features.policy.model.rules import Permit
 from meshd.features.policy.model.selectors import (
     ANY,
+    DOMAIN_KINDS,
     HOST,
     ICMP,
     OUTSIDE,
@@ -151,7 +153,7 @@ class NetworkElements:
         # Finds the ``AllowedTraffic`` objects that involve a given local address, class of remote
         # ends or rule, so that their nftables set elements can be removed with it.
         self._openings: SetMultimap[IsolatedAddress | PeerClass | Permit, AllowedTraffic] = SetMultimap()
-        self._hosts: Set[bytes] = frozenset()
+        self._internal = InternalAddresses()
         self._resolved: dict[tuple[str, bytes], ResolvedNames] = {}  # by (bridge port, remote address)
         self._stale_resolved: set[tuple[str, bytes]] = set()
         self._stale_peers: set[Hashable] = set()
@@ -175,10 +177,14 @@ class NetworkElements:
         self.put_peer(HOST, [FlowPeer(PeerRole.HOST, each.packed) for each in gateways])
         return True
 
-    def set_host_addresses(self, addresses: Set[bytes]) -> None:
-        """Store the hosts' own addresses, which the selector ``internet`` does not match."""
-        self._stale_ranges |= addresses != self._hosts and bool(self._policy.selectors.internet)
-        self._hosts = addresses
+    def set_internal_addresses(self, addresses: InternalAddresses) -> None:
+        """Store the hosts' addresses, which ``internet`` and ``domain:`` leave out, and their LANs."""
+        self._stale_ranges |= addresses.hosts != self._internal.hosts and bool(
+            self._policy.selectors.internet
+        )
+        if addresses != self._internal:
+            self._stale_resolved |= self._resolved.keys()
+        self._internal = addresses
 
     def put_resolved_names(self, port: str, ip: bytes, names: ResolvedNames) -> None:
         """Store the DNS names that the endpoint on a bridge port has resolved to an outside address."""
@@ -270,7 +276,7 @@ class NetworkElements:
             if selector.form in _BY_ADDRESS:
                 self._stale_ranges |= selector != ANY
                 self._stale_peers |= self._services
-            elif selector.form is SelectorKind.DOMAIN:
+            elif selector.form in DOMAIN_KINDS:
                 self._stale_resolved |= self._resolved.keys()
             else:
                 candidates = [self._by_term[term] for term in selector.value.split(",")]
@@ -316,15 +322,24 @@ class NetworkElements:
         version = ip_version_of(ip)
         names = self._resolved.get((port, ip), ResolvedNames())
         ruled = self._policy.selectors.domains
+        internal = self._internal.include(ip)
         classes = {
             f"{name}{version}": PeerClass(version, selectors)
             for name, some in (("resolved", names.current), ("lapsed", names.lapsed))
             if (
                 selectors := frozenset(
-                    s for each in some for s in matching_domain_selectors(each) if s in ruled
+                    s
+                    for each in some
+                    for s in matching_domain_selectors(each, internal=internal)
+                    if s in ruled
                 )
             )
         }
+        if internal and any(names):
+            # Release 0.2.2314 may have opened this address, and an unwanted element stays until the host is
+            # in sync. So overwrite the element with a class that no rule matches.
+            for name in (f"resolved{version}", f"lapsed{version}"):
+                classes.setdefault(name, PeerClass(version, frozenset()))
         self._set_peer_classes((port, ip), classes.values())
         key = self._ruleset.key
         value = self._ruleset.value
@@ -342,7 +357,7 @@ class NetworkElements:
         ranges = [
             each
             for version in ALL_PEERS
-            for each in disjoint_address_ranges(version, selectors, subnets, self._hosts)
+            for each in disjoint_address_ranges(version, selectors, subnets, self._internal.hosts)
         ]
         self._set_peer_classes(OUTSIDE, [peers for _, _, peers in ranges])
         wanted: Elements = {}

@@ -2,7 +2,7 @@
 
 import contextlib
 import ipaddress
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from meshd.core.plan import names
@@ -13,6 +13,7 @@ from meshd.core.state.families import ip_version_of
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.features.policy.domains.lookups import EndpointDnsAnswers, ResolvedNames
 from meshd.features.policy.model.decide import EGRESS, INGRESS, EnforcementMode
+from meshd.features.policy.model.internal import InternalAddresses
 from meshd.features.policy.model.peers import peer_from_endpoint
 from meshd.features.policy.model.records import PoliciesByNetwork, PolicyUpdate
 from meshd.features.policy.model.requests import refuse_policy_evasion
@@ -86,8 +87,8 @@ class PolicyTables(Ruleset):
         """Returns the tracked connections that new tables start with (Connections.starting)."""
         self.lookups: Mapping[EndpointId, EndpointDnsAnswers] = {}
         """The answers that local endpoints have received for the names in domain rules."""
-        self.host_addresses: Callable[[], Set[bytes]] = frozenset
-        """Returns the hosts' own public addresses."""
+        self.internal_addresses: Callable[[], InternalAddresses] = InternalAddresses
+        """Returns the hosts' own public addresses and LANs."""
         self.lan_ports: Callable[[NetworkId], Sequence[LanPorts]] = lambda _: ()
         self._me = me
         self._policies = policies
@@ -326,9 +327,9 @@ class PolicyTables(Ruleset):
             self.put("resolvers", self._resolver_elements(resolvers))
 
     def _update_host_addresses(self) -> None:
-        addresses = self.host_addresses()
+        addresses = self.internal_addresses()
         for network, elements in self._elements.items():
-            elements.set_host_addresses(addresses)
+            elements.set_internal_addresses(addresses)
             self._schedule_network_update(network)
 
     def _put_resolved_names(
@@ -457,7 +458,7 @@ class PolicyTables(Ruleset):
             policy = self._policies.of(network)
             self._elements[network] = NetworkElements(self, self._numbers, network, policy)
             self._elements[network].set_subnets(self._networks.get(network))
-            self._elements[network].set_host_addresses(self.host_addresses())
+            self._elements[network].set_internal_addresses(self.internal_addresses())
             for id_ in self._network_endpoint_ids(network):
                 self._put_peer(network, id_, self._endpoint(id_))
             for name in policy.services:

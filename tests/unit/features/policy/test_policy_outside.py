@@ -119,6 +119,8 @@ async def test_a_bare_host_name_is_pointed_out(site):
 
 @pytest.mark.parametrize(("source", "to", "exceptions", "said"), [
     ("domain:a.test", "web", [], "only be a destination"), ("host", "domain:a.test", [], "no effect"),
+    ("internal-domain:a.test", "web", [], "only be a destination"), ("host", "internal-domain:a.test", [], "no effect"),
+    ("web", "internal-domain:10.0.0.1", [], "not a domain name"),
     ("internet", "outside", [], "no effect"), ("web", "outside", ["8.8.8.8"], "cannot have exceptions"),
     ("web", "internet", ["db"], "neither an address"), ("web", "internet", ["8.8.8.8/8"], "beyond its prefix"),
     ("web", "internet", [f"203.0.113.{each}" for each in range(20)], "too long"),
@@ -134,7 +136,9 @@ async def test_export_and_apply_keep_the_new_rules(site):
     await site.rule("web", "internet", "443", **{"except": ["203.0.113.0/24"]})
     await site.rule("internet", "web", "3868/sctp")
     await site.rule("web", "domain:*.example.com")
+    await site.rule("web", "internal-domain:nas.example.com")
     text = await site.export()
+    assert 'to = "internal-domain:nas.example.com"' in text
     assert '{ from = "web", to = "internet", except = ["203.0.113.0/24"], ports = ["443/tcp"] }' in text
     fresh = Site()
     await fresh.apply(text)

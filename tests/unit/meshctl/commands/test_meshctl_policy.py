@@ -67,7 +67,13 @@ def test_suggest_says_what_it_leaves_out_and_since_hides_old_flows(daemon, meshc
 
 @pytest.mark.parametrize(
     ("callee", "words"),
-    [("192.0.2.9", "domain:NAME"), ("2001:db8::9", "domain:NAME"), ("domain:example.com", "later lookups")],
+    [
+        ("192.0.2.9", "domain:NAME"),
+        ("2001:db8::9", "domain:NAME"),
+        ("domain:example.com", "later lookups"),
+        ("internal-domain:nas.test", "later lookups"),
+        ("internal-domain:nas.test", "only if the domain is yours"),
+    ],
 )
 def test_suggest_explains_rules_for_outside_callees(daemon, meshctl, callee, words):
     flow = {**DENIED[0], "remedy": f"meshctl policy allow blue --from worker --to {callee} --port 443"}

@@ -14,8 +14,9 @@ from meshd.core.plan import names
 from meshd.core.plan.elements import DynamicElementStats
 from meshd.core.state.compose import PROJECT, SERVICE
 from meshd.features.endpoints.detach import detach
-from meshd.features.policy.audit import history, recorder
+from meshd.features.policy.audit import history, internaldomains, recorder
 from meshd.features.policy.audit.recorder import DeniedFlowRecorder
+from meshd.features.policy.domains.lookups import EndpointDnsAnswers
 from meshd.features.policy.model.decide import decide_flow_verdict
 from meshd.features.policy.model.peers import peer_from_address, peer_from_endpoint
 from meshd.features.policy.model.selectors import parse_port
@@ -346,3 +347,58 @@ async def test_each_name_that_the_caller_looked_up_is_suggested_instead_of_the_a
     assert not await site.flows("egress")
     site.send(worker, "203.0.113.1", "443")  # the rules do not cover a lookup that came before them
     assert [each["to_selector"] for each in await site.flows("egress")] == ["203.0.113.1"]
+
+
+async def call_by_name(site, caller, name, ip, port):
+    """Call an address that a name has led to. Return the commands of the resulting alarms."""
+    rules = site.cluster.features.policy.domain_rules
+    rules.lookups.setdefault(caller.id, EndpointDnsAnswers()).add(packed(ip), name, site.world.time + 30)
+    site.send(caller, ip, port)
+    return await alarm_remedies(site)
+
+
+async def alarm_remedies(site):
+    await site.cluster.features.policy.recorder.read_and_report()
+    return [
+        each.remedy for each in site.cluster.alarms.active() if each.kind == internaldomains.INTERNAL_DOMAIN
+    ]
+
+
+async def test_an_internal_address_is_suggested_as_an_internal_domain(site):
+    worker = await site.add("worker")
+    log_reply(site.cluster, worker.id, "nas.example.com A 172.31.0.1")
+    site.send(worker, "172.31.0.1", "443")
+    assert await site.take_suggestions() == {("worker", "internal-domain:nas.example.com", "443")}
+    assert not await site.flows("egress")
+
+
+@pytest.mark.parametrize("end", ["advice", "address rule", "rule removed", "a day"])
+async def test_internal_domain_alarm_repeats_the_rule_for_the_exact_name_until_it_is_settled(site, end):
+    worker = await site.add("worker")
+    made = await site.allow("*", "domain:*.example.com", "443", "53/udp")
+    assert await call_by_name(site, worker, "nas.example.com", "172.31.0.1", "443") == [
+        "meshctl policy allow blue --from '*' --to internal-domain:nas.example.com --port 443 --port 53/udp"
+    ]
+    if end == "advice":
+        await site.allow("*", "internal-domain:nas.example.com", "443", "53/udp")
+    elif end == "address rule":
+        await site.allow("worker", "172.31.0.0/24")
+    elif end == "rule removed":
+        await site.ok("DELETE", f"policy/entries/{made['entries'][0]['id']}")
+    else:
+        site.world.time += internaldomains.SHOWN_S - 1
+        assert await alarm_remedies(site)
+        site.world.time += 2
+    assert not await alarm_remedies(site)
+
+
+@pytest.mark.parametrize(("caller", "name", "ip", "port"), [
+    ("other", "nas.example.com", "172.31.0.1", "443"), ("worker", "nas.example.com", "172.31.0.1", "22"),
+    ("worker", "nas.example.org", "172.31.0.1", "443"), ("worker", "www.example.com", "203.0.113.1", "443"),
+    ("worker", "*.example.com", "172.31.0.1", "443"),
+])  # fmt: skip
+async def test_internal_domain_alarm_ignores_flows_that_are_denied_for_other_reasons(
+    site, caller, name, ip, port
+):
+    await site.allow("worker", "domain:*.example.com", "443")
+    assert not await call_by_name(site, await site.add(caller), name, ip, port)

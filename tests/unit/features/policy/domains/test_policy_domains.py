@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from meshd.core.plan.elements import unpack_key_fields
 from meshd.features.policy.domains import lookupfiles, lookups, replies
 from meshd.features.policy.domains.replies import DomainRuleEnforcer
+from meshd.features.policy.nftables.classes import PeerClass, PeerClassNumbers
 from meshd.model import text_ip
 from tests.support.policy_site import PolicySite
 
@@ -46,7 +47,7 @@ class Rig(PolicySite):
         query = dns.message.make_query(name, "A")
         reply = dns.message.make_response(query)
         for data in records:
-            kind = "CNAME" if data.endswith(".") else "A"
+            kind = "CNAME" if data.endswith(".") else "AAAA" if ":" in data else "A"
             reply.answer.append(dns.rrset.from_text(f"{name}.", ttl, "IN", kind, data))
         if self.watch().wants(query.to_wire()):
             await self.watch().admit(reply.to_wire())
@@ -54,9 +55,10 @@ class Rig(PolicySite):
     def in_kernel(self, name="resolved4"):
         tables = self.cluster.features.policy.enforcer.tables
         tables.take_changes()
-        return sorted(
-            text_ip(unpack_key_fields(each, tables.sets)[1]) for each in tables.wanted() if each.set == name
-        )
+        no_rule = PeerClass(int(name[-1]), frozenset())
+        closed = tables.value(name, PeerClassNumbers().take(self.web.network, no_rule))
+        opened = (each for each, value in tables.wanted().items() if each.set == name and value != closed)
+        return sorted(text_ip(unpack_key_fields(each, tables.sets)[1]) for each in opened)
 
     async def passes(self, seconds):
         self.world.time += seconds
@@ -108,8 +110,52 @@ async def test_the_reply_waits_for_the_kernel_also_if_an_earlier_one_has_added_t
 async def test_a_reply_opens_no_address_of_the_network(rig):
     (network,) = (each for each in rig.cluster.networks.values() if each.name == "blue")
     others = [text_ip(each.ips[0]) for each in rig.cluster.endpoints.values()]
+    await rig.allow("web", "internal-domain:api.example.com")
     await rig.look_up("api.example.com", *others, network.subnets[0].gateway, "224.0.0.1", "172.31.0.1")
     assert rig.in_kernel() == ["172.31.0.1"]
+
+
+def give_host2(rig, addresses, routes):
+    cluster, other = rig.cluster, rig.world.hosts[1].me
+    cluster.hosts[other] = replace(cluster.hosts[other], addresses=(*map(packed, addresses),), routes=routes)
+    cluster.features.policy.enforcer.tables.hosts_changed()
+
+
+@pytest.mark.parametrize(("ip", "internal"), [
+    *((ip, True) for ip in (
+        "192.168.1.1", "172.16.0.1", "100.64.0.1", "127.0.0.1", "0.0.0.0", "169.254.0.9", "fd00::1", "::1",
+        "::ffff:192.168.1.1", "64:ff9b::192.168.1.1", "64:ff9b::198.51.100.9", "64:ff9b:1::1",
+        "198.18.0.7", "198.51.100.9", "2001:db8:5::9",  # a member, and its neighbours
+    )),
+    *((ip, False) for ip in (ONE, "64:ff9b::203.0.113.1", "198.18.0.8", "198.51.100.200", "2001:db8:6::9")),
+])  # fmt: skip
+async def test_only_an_internal_domain_rule_opens_an_internal_address(rig, ip, internal):
+    routes = ("128.0.0.0/1", "198.51.100.0/25", "203.0.113.0/24", "2001:db8:5::/64", "2001:db8::/32", "junk")
+    give_host2(rig, ["198.18.0.7", "198.51.100.7", "2001:db8:5::7"], routes)
+    name = "resolved6" if ":" in ip else "resolved4"
+    await rig.look_up("a.cdn.test", ip)
+    assert len(rig.in_kernel(name)) == (not internal)
+    await rig.allow("web", "internal-domain:*.cdn.test", "80")
+    assert len(rig.in_kernel(name)) == 1
+
+
+async def test_an_open_address_closes_when_it_becomes_part_of_a_members_lan(rig):
+    await rig.look_up("api.example.com", ONE)
+    assert rig.in_kernel() == [ONE]
+    give_host2(rig, [TWO], ("203.0.113.0/24",))
+    assert rig.in_kernel() == []
+    assert not await rig.allows("web", ONE, 443)
+
+
+async def test_policy_test_tells_internal_from_public_domain_rules(rig):
+    await rig.look_up("api.example.com", "172.31.0.1")
+    targets = ("172.31.0.1", "internal-domain:api.example.com", "domain:api.example.com")
+    assert [await rig.allows("web", each, 443) for each in targets] == [False, False, True]
+    denied = await rig.ok("GET", "policy/test?from=web&to=172.31.0.1&port=443")
+    assert "opens only public addresses" in denied["reason"]
+    await rig.allow("web", "Internal-Domain:*.example.com", "8443")
+    assert [await rig.allows("web", each, 8443) for each in targets] == [True, True, True]
+    assert not await rig.allows("web", "172.31.0.1", 443)
 
 
 async def test_a_request_that_carries_records_is_not_watched(rig):
