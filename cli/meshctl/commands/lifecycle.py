@@ -150,11 +150,16 @@ def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
     assigned twice. If HOST has endpoints, the command lists them and, on a terminal, asks for confirmation.
 
     A forgotten host cannot return with its old identity. To join it as a new host, first remove
-    /var/lib/meshd and /run/meshd/state on it.
+    /var/lib/meshd and /run/meshd/state on it. The keyring on its disk still works, so use `meshctl expel`
+    for a machine that is stolen, sold or discarded.
     """
     if fenced:  # without --fenced the daemon refuses, so there is nothing to confirm
         cutoff.confirm_disconnect(invocation, host, yes=yes, unless_alive=True)
     _, found = invocation.client.post("forget", body={"host": host, "fenced": fenced})
+    note(
+        "the keyring on that machine still lets it join as a new host; "
+        f"unless its disk is wiped or stays with you, run: meshctl expel {format_value(found.get('id'))}"
+    )
     invocation.emit(
         found, lambda: [f"host {format_value(found.get('name'))} is forgotten", *block_handover_lines(found)]
     )

@@ -214,6 +214,13 @@ def test_metrics_of_a_daemon_that_refuses_are_its_error(daemon, meshctl):
     assert (result.exit_code, result.stderr) == (1, "error: no\n")
 
 
+def test_forget_says_that_the_keyring_still_works_and_names_expel(daemon, meshctl):
+    daemon.answers["POST /v1/forget"] = (200, {"id": "ab", "name": "host2", "blocks": []})
+    said = meshctl("forget", "host2", "--fenced").stderr
+    assert "keyring" in said
+    assert said.endswith("meshctl expel ab\n")
+
+
 def test_forget_says_which_successor_is_not_there_and_what_to_do_if_it_never_will_be(daemon, meshctl):
     block = {"network": "blue", "block": "10.1.0.0 to 10.1.0.7", "to": "host2", "away": ""}
     answer = {"id": "c3" * 16, "name": "host3", "blocks": [block, {**block, "to": "host4", "away": "left"}]}
