@@ -1,7 +1,7 @@
 #cloud-config
 # Installs meshd on a new Debian host and joins an existing cluster. See docs/operation/fleet.md.
 # Replace the token, the package's URL and its checksum. User data stays readable on the machine and in the provider's
-# console, so use a token from `meshctl token --once --expires 1h`.
+# console, so give each machine its own token from `meshctl token`, which works once, within an hour.
 package_update: true
 packages:
   - curl

@@ -109,7 +109,7 @@ def load_host_state(settings: Settings, stack: contextlib.ExitStack) -> LoadedHo
         raise Expelled(
             f"{leave.removal_message(forgotten.body)}; nothing was started",
             f"to rejoin as a new host: move {state_dir} away, then start meshd; "
-            "if the cluster's key has changed since: meshctl join TOKEN",
+            "if it is not admitted, get a new token with `meshctl token` on a member: meshctl join TOKEN",
         )
     facts = ownaddress.stored_own_host_facts(store, who.host)
     if facts is not None and facts.operator:

@@ -8,7 +8,7 @@ from tests.support import manual
 
 TEXT = manual.page("docs/start/tutorial.md")
 SECTIONS = manual.sections(TEXT)
-STEPS_MAX = 15
+STEPS_MAX = 16
 
 
 @pytest.mark.parametrize(

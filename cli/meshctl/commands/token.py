@@ -16,7 +16,15 @@ from meshctl.report import note, warn
 from meshctl.setup.files import format_seed_address
 from meshctl.setup.ownaddress import is_private
 from meshctl.setup.publicaddress import ADDRESS, FOR_OTHER_SITES, add_addresses_to_token, resolved_seeds
-from meshctl.setup.token import PREFIX, Token, address_and_port, decode, encode, token_from_fields
+from meshctl.setup.token import (
+    DEFAULT_LIFETIME_S,
+    PREFIX,
+    Token,
+    address_and_port,
+    decode,
+    encode,
+    token_from_fields,
+)
 from meshctl.table import abbreviate_names, format_timestamp, format_value
 
 ID_DIGITS = 8
@@ -34,13 +42,14 @@ TOKENS = ListTable(
 
 
 @click.group(cls=SuggestingGroup, invoke_without_command=True)
-@click.option("--once", is_flag=True, help="Create a token that only one host can use.")
+@click.option("--once", is_flag=True, help="Admit only one host. This is the default without --expires.")
 @click.option(
     "--expires",
     type=DURATION,
     metavar="TIME",
-    help="Create a token that expires after this time, such as 30m or 24h.",
+    help="Admit any number of hosts, or one with --once, for this time, such as 30m or 24h.  [default: 1h]",
 )
+@click.option("--shared", is_flag=True, help="Print the token that contains the ring key and never expires.")
 @click.option(
     "--address",
     "addresses",
@@ -50,36 +59,57 @@ TOKENS = ListTable(
 )
 @click.pass_context
 def token(
-    ctx: click.Context, once: bool, expires: float | None, addresses: Sequence[tuple[str, int | None]]
+    ctx: click.Context,
+    once: bool,
+    expires: float | None,
+    shared: bool,
+    addresses: Sequence[tuple[str, int | None]],
 ) -> None:
-    """Print a token that lets other hosts join the cluster. Keep it secret.
+    """Print a token that lets another host join the cluster. Keep it secret.
 
-    Without options, this prints the shared token, which contains the ring key. With --once or --expires, the
-    token has its own key, and this host must be running when another host joins with it. Rotating the ring
-    key or expelling a host invalidates all tokens.
+    By default, the token works once, within an hour. This host must be running when another host joins with
+    it. Only the shared token works through other members too. Rotating the ring key or expelling a host
+    invalidates all tokens.
 
     Use --address if this host has only a private address on its interface, as in most clouds or behind a
     router that forwards ports. It changes nothing on this host.
     """
-    own_key = once or expires is not None
+    limited = once or expires is not None
     if ctx.invoked_subcommand is not None:
-        if own_key or addresses:
-            what = "--address applies" if addresses else "--once and --expires apply"
-            raise WrongUsage(f"{what} only when creating a token", "meshctl token --help")
+        if limited or shared or addresses:
+            what = "--once, --expires, --shared and --address apply only when creating a token"
+            raise WrongUsage(what, "meshctl token --help")
         return
+    if shared and limited:
+        what = "--shared cannot be combined with --once or --expires: the shared token has no limits"
+        raise WrongUsage(what, "omit --shared to create a limited token")
     client = ctx.obj.client
     members = client.get("members")
     port = next((each.get("port") for each in members if each.get("self")), None)
-    if addresses or not own_key:  # this refuses a wrong address before the daemon stores a new key
-        made = add_addresses_to_token(token_from_fields(client.get("token")), addresses, port)
-    if own_key:
-        _, answer = client.post("invitations", body={"once": once, "expires_s": math.ceil(expires or 0)})
+    shared_token = token_from_fields(client.get("token"))
+    # This refuses a wrong address before the daemon stores a new key.
+    made = add_addresses_to_token(shared_token, addresses, port)
+    if not shared:
+        lifetime_s = DEFAULT_LIFETIME_S if expires is None else math.ceil(expires)
+        _, answer = client.post("invitations", body={"once": once or not limited, "expires_s": lifetime_s})
         made = add_addresses_to_token(token_from_fields(answer), addresses, port)
     _warn_if_unreachable(made, members, for_other_site=bool(addresses))
+    made = _with_other_sites(made, shared_token, members)
     text = encode(made)
     seeds = [*made.seeds, *made.names]
     document = {"token": text, "join": f"meshctl join {text}", "seeds": seeds, "id": _token_id(made)}
     ctx.obj.emit(document, lambda: [text])
+
+
+def _with_other_sites(made: Token, shared: Token, members: list[Record]) -> Token:
+    """Add the public addresses and names at which this host calls members behind NAT.
+
+    Those members cannot admit a host with this token, but the host needs to reach them once it has joined.
+    """
+    recorded = {format_seed_address(each.get("address", ""), each.get("port")) for each in members}
+    seeds = [each for each in shared.seeds if each not in recorded and each not in made.seeds]
+    names = [each for each in shared.names if each not in made.names]
+    return made._replace(seeds=(*made.seeds, *seeds), names=(*made.names, *names))
 
 
 def _warn_if_unreachable(made: Token, members: list[Record], *, for_other_site: bool) -> None:
@@ -115,7 +145,7 @@ def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
 @click.argument("id_", metavar="ID")
 @click.pass_obj
 def revoke(invocation: Invocation, id_: str) -> None:
-    """Revoke a token that was created with --once or --expires.
+    """Revoke a single-use or expiring token.
 
     ID is an id from `meshctl token ls`, or the token itself. Hosts that joined with the token remain members.
     To invalidate the shared token, run `meshctl key rotate`.

@@ -136,7 +136,7 @@ class Lab:
         (self.dir / OPERATOR_CODE).write_text(code)
         first.start()
         if others:
-            token = first.json("token")["token"]
+            token = first.json("token", "--shared")["token"]
             for number, host in enumerate(others):
                 if number >= STARTING_AT_ONCE:
                     others[number - STARTING_AT_ONCE].wait_ready()

@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -40,6 +41,7 @@ from meshctl.setup.ownaddress import (
 )
 from meshctl.setup.publicaddress import FOR_OTHER_SITES, resolved_seeds
 from meshctl.setup.token import (
+    DEFAULT_LIFETIME_S,
     SEEDS_MAX,
     Token,
     address_and_port,
@@ -91,8 +93,8 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     """Create a cluster, with this host as its first member.
 
     The command writes meshd.toml and a keyring with a new ring key, and starts the daemon if systemd is
-    running. It prints the command that joins other hosts, and the operator code, which you need to expel a
-    host.
+    running. It prints the operator code, which you need to expel a host. If the daemon is running, it also
+    prints a command that joins one other host, within an hour. For each further host, run `meshctl token`.
 
     It is safe to run again: existing files are never replaced, and only unfinished steps are done.
     """
@@ -105,7 +107,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     if existing is not None and existing.first:
         existing.check(**own, port=port)
         started = start(config_dir)
-        text = encode(_existing_token(invocation.client, existing))
+        text = _single_use_token(invocation.client, existing.keys)
         note("this host has already created its cluster")
     else:
         chosen = choose_first_host_address(own["bind"])
@@ -129,13 +131,20 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
             _warn_of_other_addresses(chosen, config_dir)
         if is_private(made.seeds[0]) and not (own["bind"] or own["advertise"]):
             note(f"{address} is a private address; to join a host from another site, use: {FOR_OTHER_SITES}")
-        text = encode(made)
-    document = {**_json_result(config_dir, started), "token": text, "join": f"meshctl join {text}"}
-    lines = ["on each additional host, as root:", f"  {document['join']}"]
+        text = _single_use_token(invocation.client, [made.key]) if started else None
+    document = {**_json_result(config_dir, started), "token": text, "join": text and f"meshctl join {text}"}
+    lines = ["once meshd is running, get a token for each additional host with: meshctl token"]
+    if text:
+        lines = [
+            "on one other host, as root, within an hour:",
+            f"  {document['join']}",
+            "for each further host, get a new token with: meshctl token",
+        ]
     if code:
         document["operator_code"] = code
         lines += format_new_code_notice(code)
-    invocation.emit(document, lambda: [*_setup_result_lines(document, started, new=existing is None), *lines])
+    running = started or text is not None
+    invocation.emit(document, lambda: [*_setup_result_lines(document, running, new=existing is None), *lines])
 
 
 @click.command()
@@ -239,20 +248,18 @@ def unique_local_prefix(entropy: bytes) -> str:
     return str(ipaddress.IPv6Network(((b"\xfd" + entropy).ljust(16, b"\0"), 48)))
 
 
-def _existing_token(client: Client, existing: ExistingConfig) -> Token:
-    """Get a token from the running daemon, or else rebuild it from the configuration. Raises Failed."""
-    with contextlib.suppress(Unreachable):
-        answer = token_from_fields(client.get("token"))
-        # If this host's keyrings lack the token's ring key, the socket belongs to another daemon.
-        if answer.key in existing.keys:
-            return answer
-    bind = existing.gossip.get("bind")
-    address = (
-        existing.gossip.get("advertise")
-        or choose_first_host_address(None if bind is None else str(bind)).address
-    )
-    seeds = (format_seed_address(str(address), existing.gossip.get("port")),)
-    return Token(seeds, existing.keys[0], existing.v6, existing.operator, existing.secret)
+def _single_use_token(client: Client, ring_keys: Collection[str]) -> str | None:
+    """Ask the daemon for a token. Return None instead of failing, so that init still prints the code."""
+    try:
+        # If this host's keyrings lack the daemon's ring key, the socket belongs to another daemon.
+        if client.get("token")["key"] in ring_keys:
+            _, answer = client.post("invitations", body={"once": True, "expires_s": DEFAULT_LIFETIME_S})
+            return encode(token_from_fields(answer))
+    except Unreachable:
+        pass
+    except Failed as error:
+        warn(f"no join token was created: {error.what}")
+    return None
 
 
 def _check_advertise(advertise: str | None, *others: str) -> None:
@@ -378,8 +385,8 @@ def _heard_since(member: dict[str, Any], since: float) -> bool:
 def _no_answer_hint(given: Token, members: list[dict[str, Any]]) -> str:
     """Say what to do if none of the token's addresses answers. The daemon's alarm gives the same advice."""
     check = (
-        f"check that UDP and TCP to {', '.join(given.seeds)} are open in both directions and that "
-        "the key was not rotated after the token was created"
+        f"check that UDP and TCP to {', '.join(given.seeds)} are open in both directions and that meshd runs "
+        "on the host that created the token; if the token is old, get a new one there with `meshctl token`"
     )
     own = next((_member_seed_address(each) for each in members if each.get("self")), None)
     if not all(map(is_private, given.seeds)) or (
@@ -390,7 +397,7 @@ def _no_answer_hint(given: Token, members: list[dict[str, Any]]) -> str:
     return (
         "the token has only private addresses, which work only within their own network\n"
         f"within that network, {check}\n"
-        f"if only this host has a public address, {here} to [gossip] seeds on a member, "
+        f"if only this host has a public address, {here} to [gossip] seeds on the token's host, "
         "and reload meshd with `meshctl reload`\n"
         f"if a member has a public address, run `{FOR_OTHER_SITES}` there, then run here: meshctl join TOKEN"
     )

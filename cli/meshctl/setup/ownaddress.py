@@ -1,8 +1,8 @@
 """Determines the address at which other hosts reach this one.
 
-init puts the address into the token, and join checks it before writing any files. Without --bind, the daemon
+init reports the address, and join checks it before writing any files. Without --bind, the daemon
 chooses its address by the rules in meshd/core/plan/host/ownaddress.py. For the first host, this module makes
-the same choice, because the token must contain the address. It only queries the kernel and sends no packets.
+the same choice, to warn of a doubtful one. It only queries the kernel and sends no packets.
 """
 
 import ipaddress

@@ -1,7 +1,7 @@
 """Encodes and decodes join tokens.
 
 A token is ``meshd1.`` followed by the base64url encoding of compact JSON and the first 4 bytes of that JSON's
-SHA-256. It holds everything that a host needs to join: the addresses of some members (seeds), the ring key
+SHA-256. It holds everything that a host needs to join: the addresses of some members (seeds), a key
 and the cluster's IPv6 pools. The checksum only detects accidents, such as a lost character. It adds no
 security, since anyone with the token has the key.
 """
@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TextIO
 from meshctl.errors import WrongUsage
 
 PREFIX = "meshd1."
+DEFAULT_LIFETIME_S = 3600
 CHECK_BYTES = 4
 KEY_BYTES = 32
 # A token's optional fields; older versions ignore unknown ones.

@@ -151,7 +151,7 @@ def _silent_seeds_alarm(own: Address, seeds: list[Address]) -> Alarm:
     return REFUSED(
         f"{summary}, and a private address works only within its own network",
         f"within that network, {outdated}; "
-        f"if only this host has a public address, {here} to [gossip] seeds on a member, "
+        f"if only this host has a public address, {here} to [gossip] seeds on the token's host, "
         "and reload meshd with `meshctl reload`; "
         "if a member has a public address, run `meshctl token --address PUBLIC_ADDRESS` there, then run here",
         remedy=JOIN,

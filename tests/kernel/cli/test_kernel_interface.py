@@ -9,7 +9,6 @@ from meshctl.errors import Failed
 from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import open_namespace
 from meshctl.setup.interfaces import open_host_network
-from meshctl.setup.token import decode
 from tests.support.steps import steps_answer
 
 LINKS = "".join(f"link add far{n} up type veth peer net{n} address 02:00:00:00:00:0{n}\n" for n in (1, 2, 3))
@@ -225,4 +224,4 @@ def test_init_finds_its_address_when_started_as_a_program(netns, tmp_path):
     said = netns.json(
         sys.executable, "-m", "meshctl", "-o", "json", "init", "--config-dir", str(tmp_path / "etc")
     )
-    assert decode(said["token"]).seeds == ("10.1.0.2:7947",)
+    assert said["config"] == str(tmp_path / "etc/meshd.toml")

@@ -31,11 +31,13 @@ def private(host: Host) -> str:
 
 
 def set_up(host: Host, *command: str, package: Path | None = None) -> dict[str, object]:
-    """Run ``meshctl init`` or ``join`` on a host and start its daemon, optionally from another ``package``."""
+    """Run ``meshctl init`` or ``join`` on a host and start its daemon, optionally from another ``package``.
+
+    After ``init``, the result has a token."""
     said: dict[str, object] = host.json(*command, "--name", host.name, "--config-dir", str(host.dir / "etc"))
     host.configure(gossip={"keyring": "/etc/meshd/keyring"}, log={"format": "console"})
     host.start(package)
-    return said
+    return host.json("token") if command[0] == "init" else said
 
 
 def addresses(host: Host) -> dict[str, str]:

@@ -97,7 +97,7 @@ COMMANDS: dict[str, Any] = {
     "undrain": {"draining": {False}, "endpoints": int},
     "config": [SETTING],
     "reload": {"changed": [], "restart": [], "notes": [], "warnings": []},
-    "init --bind {address} --config-dir {new}": JOINING | {"config": str, "keyring": str, "started": {False}, "start": str},
+    "init --bind {address} --config-dir {new}": {"token": NULL, "join": NULL, "config": str, "keyring": str, "started": {False}, "start": str},
     "join {token} --bind {address} --config-dir {new}": {"config": str, "keyring": str, "members": [str]},
 }  # fmt: skip
 """The command -> what its JSON document has."""
@@ -187,7 +187,7 @@ def words(lab2: Lab, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]
     wait_for("all have the same state", 25, lambda: len({one.status()["digest"] for one in lab2.hosts}) == 1)
     return {
         "ns": ns, "network": network["id"], "endpoint": endpoint["id"], "short": endpoint["id"][:8],
-        "host": endpoint["host_id"], "address": host.address, "token": host.json("token")["token"],
+        "host": endpoint["host_id"], "address": host.address, "token": host.json("token", "--shared")["token"],
         "dir": str(tmp_path_factory.mktemp("contract")),
     }  # fmt: skip
 

@@ -22,7 +22,7 @@ def test_a_home_and_a_later_cloud_machine_join_with_one_token(tmp_path, family):
         site.join(server)
         server.json("network", "create", "plain", "--ipv6", "--no-encrypted")
         blue = site.containers("blue", server)
-        token = server.json("token", "--address", public)["token"]
+        token = server.json("token", "--expires", "1h", "--address", public)["token"]
         for host in (home, private):
             host.json("join", token, "--name", host.name)
             host.start()

@@ -41,13 +41,13 @@ def test_a_cloud_server_gets_its_public_address_after_a_host_has_tried_to_join(t
         into_cloud(site, server)
         for host in site.hosts:
             site.join(host)
-        old = server.json("token")["token"]
+        old = server.json("token", "--shared")["token"]
         advice = printed(one, NOT_ADMITTED)
         says = r"run `(meshctl token .*) PUBLIC_ADDRESS` there, then run here: (.*) TOKEN"
         token, join = re.search(says, advice).groups()
 
-        new = run(server, f"{token} {site.public(server)}").strip()
-        assert "joined: this host sees host1" in run(one, f"{join} {new}")
+        own, new = (run(server, f"{token} {site.public(server)}").strip() for _ in range(2))
+        assert "joined: this host sees host1" in run(one, f"{join} {own}")
 
         # The second host learns of the address while the server is off, and must not lose it at a restart.
         with site.unplugged(server):
@@ -68,7 +68,7 @@ def test_a_server_joins_a_cluster_that_was_created_at_home(tmp_path):
         first, _, server = site.hosts
         for host in site.hosts:
             site.join(host)
-        says = r'add "(.*)" to \[gossip\] seeds on a member, and reload meshd with `(.*?)`'
+        says = r'add "(.*)" to \[gossip\] seeds on the token\'s host, and reload meshd with `(.*?)`'
         failed = server.meshctl("join", first.json("token")["token"])
         address, reload = re.search(says, printed(server, NOT_ADMITTED)).groups()
         assert (failed.returncode, re.search(says, failed.stderr).groups()) == (1, (address, reload))

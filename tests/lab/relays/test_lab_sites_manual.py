@@ -63,7 +63,7 @@ def test_the_walk_through(tmp_path):
             else:
                 output = prints(argv, environment, expected)
                 assert output, line
-                token = token or re.search(r"meshd1\.\S+", output)[0]
+                token = next(iter(re.findall(r"meshd1\.\S+", output)), token)
         for host in site.hosts:
             ends(host)
 

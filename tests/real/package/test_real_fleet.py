@@ -117,7 +117,7 @@ def test_the_files_and_commands_of_the_cloud_init_example_join_a_host(lan, packa
     new.put(packages[NEXT], "/srv/meshd.deb")
     text = (
         CLOUD_INIT.read_text()
-        .replace("REPLACE-WITH-THE-TOKEN", ask(first, "token", "--once", "--expires", "1h")["token"])
+        .replace("REPLACE-WITH-THE-TOKEN", ask(first, "token")["token"])
         .replace("REPLACE-WITH-THE-SHA256", hashlib.sha256(packages[NEXT].read_bytes()).hexdigest())
         .replace("https://files.example.com", "file:///srv")
     )

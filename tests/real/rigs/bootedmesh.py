@@ -69,9 +69,9 @@ def form(lan: BootedLan, package: Path) -> None:
     for host in lan.hosts:
         install(host, package)
     first, *others = lan.hosts
-    said = json.loads(first.run("meshctl", "-o", "json", "init").stdout)
+    first.run("meshctl", "init")
     for host in others:
-        host.run("meshctl", "join", said["token"])
+        host.run("meshctl", "join", first.run("meshctl", "token").stdout.strip())
     for host in lan.hosts:
         wait_alive(host, len(lan.hosts))
     first.run("meshctl", "network", "create", NETWORK)

@@ -7,7 +7,7 @@ import pytest
 
 from meshctl.setup import join
 from meshctl.setup.existing_config import read_existing
-from meshctl.setup.token import Token, decode, encode, new_ring_key_text
+from meshctl.setup.token import Token, encode, new_ring_key_text
 from meshd.core.wire.keys import derive_digest_key, parse_keyring
 from meshd.features.hosts.admission_checks import read_rejoin_token
 from meshd.system.storage import founding
@@ -21,6 +21,10 @@ ME = {"name": "host2", "state": "alive", "self": True}
 @pytest.fixture
 def etc(tmp_path):
     return tmp_path / "etc"
+
+
+def shared_token(etc: Path) -> str:
+    return encode(Token(("127.0.0.1:7947",), (etc / "keyring").read_text().strip()))
 
 
 def written(etc: Path) -> dict[str, str]:
@@ -55,9 +59,8 @@ def test_files_that_were_saved_on_windows_since_say_the_same(meshctl, etc):
 
 
 def test_the_first_host_is_in_the_cluster_of_its_own_token(daemon, meshctl, etc):
-    token = json.loads(meshctl("-o", "json", "init", "--bind", "127.0.0.1", "--config-dir", str(etc)).stdout)[
-        "token"
-    ]
+    meshctl("init", "--bind", "127.0.0.1", "--config-dir", str(etc))
+    token = shared_token(etc)
     daemon.answers["GET /v1/members"] = (200, [ME])
     result = meshctl("-o", "json", "join", token, "--config-dir", str(etc))
     assert (result.exit_code, json.loads(result.stdout)["members"]) == (0, [])
@@ -70,14 +73,12 @@ def test_a_host_whose_peers_are_down_is_in_the_cluster_all_the_same(daemon, mesh
     assert meshctl("join", TOKEN, "--config-dir", str(etc)).exit_code == 0
 
 
-def test_init_again_says_what_the_daemon_knows_by_now_but_not_another_cluster_s(daemon, meshctl, etc):
+def test_init_again_asks_no_other_clusters_daemon_for_a_token(daemon, meshctl, etc):
     command = ["-o", "json", "init", "--bind", "127.0.0.1", "--config-dir", str(etc)]
-    first = decode(json.loads(meshctl(*command).stdout)["token"])
-    seeds = ["127.0.0.1:7947", "192.0.2.2:7947"]
-    daemon.answers["GET /v1/token"] = (200, {"seeds": seeds, "key": first.key, "v6": []})
-    assert decode(json.loads(meshctl(*command).stdout)["token"]).seeds == tuple(seeds)
-    daemon.answers["GET /v1/token"] = (200, {"seeds": seeds, "key": KEY, "v6": []})
-    assert decode(json.loads(meshctl(*command).stdout)["token"]) == first
+    meshctl(*command)
+    daemon.answers["GET /v1/token"] = (200, {"seeds": ["127.0.0.1:7947"], "key": KEY})
+    assert json.loads(meshctl(*command).stdout)["token"] is None
+    assert daemon.asked() == ["GET /v1/token"]
 
 
 @pytest.mark.parametrize(
@@ -152,13 +153,13 @@ def test_what_the_files_leave_out_is_compared_with_its_default(meshctl, monkeypa
     )
 
 
-def test_after_a_rotation_init_tells_the_new_key_and_join_knows_the_old(meshctl, tmp_path):
-    first = json.loads(meshctl("-o", "json", "init", "--bind", "127.0.0.1").stdout)["token"]
+def test_after_a_rotation_join_knows_the_old_key(meshctl, tmp_path):
+    meshctl("init", "--bind", "127.0.0.1")
+    first = shared_token(tmp_path / "meshd")
     (tmp_path / "state").mkdir()
     (tmp_path / "state/keyring").write_text(KEY)
     with (tmp_path / "meshd/cluster.toml").open("a") as told:
         told.write(f'secret = "{"b" * 64}"\n')
-    assert decode(meshctl("init").stdout) == decode(first)._replace(key=KEY, secret="b" * 64)
     assert meshctl("join", first).stderr == "note: this host is already in that cluster\n"
 
 
@@ -167,9 +168,8 @@ def test_a_file_by_hand_may_have_no_seeds_several_pools_and_its_keyring_beside_i
     (tmp_path / "meshd.toml").write_text(
         'gossip = {seeds = [], advertise = "192.0.2.7"}\npools.v6 = ["fd01::/48", "fd02::/48"]'
     )
-    assert decode(meshctl("init", "--config-dir", str(tmp_path)).stdout) == Token(
-        ("192.0.2.7:7947",), KEY, ("fd01::/48", "fd02::/48")
-    )
+    result = meshctl("init", "--config-dir", str(tmp_path))
+    assert (result.exit_code, result.stderr) == (0, "note: this host has already created its cluster\n")
 
 
 def test_a_later_token_of_the_same_cluster_replaces_the_token_and_keeps_the_configuration(meshctl, etc):

@@ -36,7 +36,7 @@ def issues(daemon, seeds=PRIVATE.seeds, peers=()):
     }
 
 
-@pytest.mark.parametrize("flags", [[], ["--once"], ["--expires", "1h"]])
+@pytest.mark.parametrize("flags", [[], ["--shared"], ["--expires", "1h"]])
 def test_a_token_carries_addresses_and_names_beside_the_hosts_own(daemon, meshctl, flags):
     issues(daemon)
     given = ("192.0.2.1", "192.0.2.2:80", "2001:db8::1", "[2001:db8::1]", "[2001:db8::2]:80", "home.example")
@@ -88,6 +88,19 @@ def test_a_token_that_fails_at_other_sites_comes_with_a_warning(
     result = meshctl("token", *flags)
     assert (result.exit_code, bool(result.stderr)) == (0, bool(warning))
     assert warning in result.stderr
+
+
+def test_a_single_use_token_passes_on_public_seeds_but_still_works_only_on_its_lan(daemon, meshctl):
+    issues(daemon, peers=[HOME])
+    shared = {
+        "seeds": ["192.0.2.1:7947", "198.51.100.2:7947", *PRIVATE.seeds],
+        "names": ["home.example:7947"],
+    }
+    daemon.answers["GET /v1/token"] = (200, shared | {"key": new_ring_key_text(b"r" * 34)})
+    result = meshctl("token")
+    seeds = (*PRIVATE.seeds, "192.0.2.1:7947")
+    assert decode(result.stdout) == Token(seeds, PRIVATE.key, names=("home.example:7947",))
+    assert "only on its LAN" in result.stderr
 
 
 @pytest.mark.parametrize(("address", "said"), [("10.0.0.2", True), ("fd00::2", True), ("192.0.2.1", False)])

@@ -16,6 +16,7 @@ from typing import Self
 import pytest
 
 from meshctl.setup import files, join, ownaddress
+from meshctl.setup.existing_config import read_existing
 from meshctl.setup.interfaces import Address, Interface
 from meshctl.setup.operator import public_key
 from meshctl.setup.token import Token, decode, encode, new_ring_key_text
@@ -91,7 +92,7 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_init_writes_a_config_and_a_fresh_keyring_and_prints_the_join_command(meshctl, tmp_path):
+def test_init_writes_a_config_and_a_fresh_keyring(meshctl, tmp_path):
     etc = tmp_path / "etc" / "meshd"
     result = meshctl(
         "-o",
@@ -112,41 +113,34 @@ def test_init_writes_a_config_and_a_fresh_keyring_and_prints_the_join_command(me
     assert public_key(said["operator_code"]) == tomllib.loads((etc / "cluster.toml").read_text())["operator"]
     assert (mode(etc / "keyring"), mode(etc / "meshd.toml"), mode(etc)) == (0o600, 0o640, 0o750)
     config = tomllib.loads((etc / "meshd.toml").read_text())
-    token = decode(said["token"])
     assert config["host"] == {"name": "host1"}
     assert config["gossip"] == {"bind": "127.0.0.1", "port": 8000, "keyring": str(etc / "keyring")}
-    assert config["pools"] == {"v6": list(token.v6)}
-    assert (etc / "keyring").read_text() == token.key + "\n"
-    assert token.seeds == ("127.0.0.1:8000",)
-    assert said["join"] == f"meshctl join {said['token']}"
+    assert (said["token"], said["join"]) == (None, None)
     assert (said["started"], said["start"]) == (False, f"meshd --config {etc}/meshd.toml")
 
 
 def test_no_two_clusters_share_a_key_or_an_ipv6_pool(meshctl, tmp_path):
-    tokens = []
     for name in ("a", "b"):
-        result = meshctl("-o", "json", "init", "--bind", "::1", "--config-dir", str(tmp_path / name))
-        tokens.append(decode(json.loads(result.stdout)["token"]))
-    first, second = tokens
-    assert first.seeds == ("[::1]:7947",)
-    assert re.fullmatch(r"[0-9a-f]{4}:.{44}", first.key)
-    assert len(base64.b64decode(first.key[5:])) == 32
-    assert first.key[5:] != second.key[5:]
+        meshctl("init", "--bind", "::1", "--config-dir", str(tmp_path / name))
+    first, second = (read_existing(tmp_path / name, str(tmp_path / "state")) for name in ("a", "b"))
+    assert re.fullmatch(r"[0-9a-f]{4}:.{44}", first.keys[0])
+    assert len(base64.b64decode(first.keys[0][5:])) == 32
+    assert first.keys[0][5:] != second.keys[0][5:]
     assert first.v6 != second.v6
     pool = ipaddress.ip_network(first.v6[0])
     assert (pool.prefixlen, pool.network_address.packed[0]) == (48, 0xFD)
 
 
-def test_people_see_the_next_steps(meshctl, tmp_path):
+def test_init_without_a_daemon_prints_no_token_and_names_the_command(meshctl, tmp_path):
     lines = meshctl("init", "--bind", "127.0.0.1", "--config-dir", str(tmp_path / "etc")).stdout.splitlines()
     assert lines[:4] == [
         f"wrote {tmp_path}/etc/meshd.toml and keyring",
         "start the daemon:",
         f"  meshd --config {tmp_path}/etc/meshd.toml",
-        "on each additional host, as root:",
+        "once meshd is running, get a token for each additional host with: meshctl token",
     ]
-    assert decode(lines[4].removeprefix("  meshctl join ")).seeds == ("127.0.0.1:7947",)
-    assert public_key(lines[6]) == decode(lines[4]).operator
+    assert "meshd1." not in "".join(lines)
+    assert public_key(lines[5]) in (tmp_path / "etc/cluster.toml").read_text()
 
 
 def test_the_command_to_start_the_daemon_can_be_pasted(meshctl, tmp_path):
@@ -320,7 +314,6 @@ def test_join_tells_virtual_machines_of_one_address_from_each_other(meshctl, tmp
 def test_init_says_which_address_it_chose_of_several(meshctl, tmp_path, kernel):
     kernel.held = ["10.0.0.2/24 eth1", "192.0.2.7/24 eth0"]
     result = meshctl("-o", "json", "init", "--config-dir", str(tmp_path / "etc"))
-    assert decode(json.loads(result.stdout)["token"]).seeds == ("192.0.2.7:7947",)
     (warning,) = result.stderr.splitlines()
     assert warning.startswith(
         "warning: other hosts will reach this host at 192.0.2.7 (eth0); it also has 10.0.0.2 (eth1): to use another address"
@@ -338,7 +331,6 @@ def test_an_interface_is_written_down_by_its_name(meshctl, tmp_path, kernel):
     etc = tmp_path / "etc"
     result = meshctl("-o", "json", "init", "--bind", "eth1", "--config-dir", str(etc))
     assert (result.exit_code, result.stderr) == (0, "")
-    assert decode(json.loads(result.stdout)["token"]).seeds == ("10.0.0.2:7947",)
     assert tomllib.loads((etc / "meshd.toml").read_text())["gossip"]["bind"] == "eth1"
 
 
@@ -451,21 +443,18 @@ def test_token_prints_what_join_takes_and_nothing_else(daemon, meshctl):
         200,
         {"seeds": list(CARRIED.seeds), "key": KEY, "v6": list(CARRIED.v6)},
     )
-    plain = meshctl("token")
+    plain = meshctl("token", "--shared")
     assert decode(plain.stdout) == CARRIED
-    assert json.loads(meshctl("-o", "json", "token").stdout) == {
+    assert json.loads(meshctl("-o", "json", "token", "--shared").stdout) == {
         "token": plain.stdout.strip(), "join": f"meshctl join {plain.stdout.strip()}",
         "seeds": list(CARRIED.seeds),
         "id": "66687aad",
     }  # fmt: skip
 
 
-def test_behind_nat_the_token_and_the_configuration_have_the_address_that_leads_here(meshctl, tmp_path):
+def test_behind_nat_the_configuration_has_the_address_that_leads_here(meshctl, tmp_path):
     etc = tmp_path / "etc"
-    said = json.loads(
-        meshctl("-o", "json", "init", "--advertise", "203.0.113.7", "--config-dir", str(etc)).stdout
-    )
-    assert decode(said["token"]).seeds == ("203.0.113.7:7947",)
+    meshctl("init", "--advertise", "203.0.113.7", "--config-dir", str(etc))
     written = tomllib.loads((etc / "meshd.toml").read_text())["gossip"]
     assert (written["advertise"], written.get("bind")) == ("203.0.113.7", None)
     joined = tmp_path / "joined"
@@ -505,7 +494,8 @@ INVITED = CARRIED._replace(operator="a" * 64, secret="b" * 64)
 @pytest.mark.parametrize(
     ("flags", "once", "seconds"),
     [
-        (["--once"], True, 0),
+        ([], True, 3600),
+        (["--once"], True, 3600),
         (["--expires", "2h"], False, 7200),
         (["--once", "--expires", "0.2"], True, 1),
         (["--expires", "0"], False, 0),
@@ -513,14 +503,52 @@ INVITED = CARRIED._replace(operator="a" * 64, secret="b" * 64)
 )
 def test_a_token_for_one_host_or_for_a_time_is_an_invitation(daemon, meshctl, flags, once, seconds):
     daemon.answers |= {"POST /v1/invitations": (201, INVITED._asdict()), "GET /v1/members": (200, [ME])}
+    daemon.answers["GET /v1/token"] = (200, {"seeds": CARRIED.seeds, "key": new_ring_key_text(b"r" * 34)})
     assert decode(meshctl("token", *flags).stdout) == INVITED
     assert [each.body for each in daemon.requests if each.body] == [{"once": once, "expires_s": seconds}]
+
+
+@pytest.mark.parametrize("words", [["--once"], ["--expires", "1h"], ["ls"]])
+def test_shared_is_refused_where_it_cannot_apply(daemon, meshctl, words):
+    result = meshctl("token", "--shared", *words)
+    assert (result.exit_code, result.stdout, daemon.requests) == (2, "", [])
+
+
+def test_token_never_falls_back_to_the_shared_one(daemon, meshctl):
+    daemon.answers |= {"GET /v1/members": (200, [ME]), "GET /v1/token": (200, CARRIED._asdict())}
+    daemon.answers["POST /v1/invitations"] = (503, {"error": "the disk is full"})
+    result = meshctl("token")
+    assert (result.exit_code, result.stdout) == (1, "")
+
+
+def has_the_new_key(daemon, keyring, invitation):
+    daemon.answers["GET /v1/token"] = lambda _: (200, {"key": keyring.read_text().strip()})
+    daemon.answers["POST /v1/invitations"] = invitation
+
+
+def test_init_prints_a_single_use_token_each_time(daemon, meshctl, tmp_path, systemctl):
+    systemctl("exit 0")
+    has_the_new_key(daemon, tmp_path / "etc/keyring", (201, INVITED._asdict()))
+    command = ("init", "--config-dir", str(tmp_path / "etc"))
+    assert decode(meshctl(*command).stdout) == INVITED
+    said = json.loads(meshctl("-o", "json", *command).stdout)
+    assert (said["token"], said["join"]) == (encode(INVITED), f"meshctl join {encode(INVITED)}")
+    assert [each.body for each in daemon.requests if each.body] == [{"once": True, "expires_s": 3600}] * 2
+
+
+def test_init_prints_the_operator_code_even_if_it_gets_no_token(daemon, meshctl, tmp_path, systemctl):
+    systemctl("exit 0")
+    has_the_new_key(daemon, tmp_path / "etc/keyring", (503, {"error": "the disk is full"}))
+    result = meshctl("-o", "json", "init", "--config-dir", str(tmp_path / "etc"))
+    said = json.loads(result.stdout)
+    assert (said["token"], bool(said["operator_code"])) == (None, True)
+    assert "no join token was created: the disk is full" in result.stderr
 
 
 def test_an_earlier_daemon_tells_only_seeds_and_key(daemon, meshctl):
     daemon.answers["GET /v1/members"] = (200, [ME])
     daemon.answers["GET /v1/token"] = (200, {"seeds": CARRIED.seeds, "key": KEY})
-    assert decode(meshctl("token").stdout) == Token(CARRIED.seeds, KEY)
+    assert decode(meshctl("token", "--shared").stdout) == Token(CARRIED.seeds, KEY)
 
 
 def test_join_reports_a_refused_token_whatever_its_wording(daemon, meshctl):
@@ -543,7 +571,10 @@ def test_join_does_not_wait_for_a_daemon_that_refuses(daemon, meshctl):
 @pytest.mark.parametrize(("first", "reply"), [(False, (200, [ME])), (True, (503, {}))])
 def test_join_again_waits_while_the_host_knows_too_little(daemon, meshctl, clock, monkeypatch, first, reply):
     monkeypatch.setattr(join, "time", clock)
-    token = encode(decode(meshctl("init").stdout) if first else CARRIED)
+    token = encode(CARRIED)
+    if first:
+        keyring = Path(json.loads(meshctl("-o", "json", "init").stdout)["keyring"])
+        token = encode(Token(("192.0.2.7:7947",), keyring.read_text().strip()))
     joined = (200, [{**ME, "address": "192.0.2.7"}, OTHER])
     # The first host has no seeds, so each join also asks whether it knows the token's address.
     replies = iter([joined, joined, reply, reply, joined] if first else [joined, reply, joined])
@@ -566,10 +597,6 @@ def test_join_advertises_no_address_of_a_family_that_the_tokens_hosts_lack(meshc
 def test_behind_nat_the_hosts_other_addresses_do_not_matter(meshctl, kernel):
     kernel.held.append("10.0.0.2/24 eth1")
     assert meshctl("init", "--advertise", "203.0.113.7").stderr == ""
-
-
-def test_init_again_finds_the_address_that_it_chose(meshctl):
-    assert decode(meshctl("init").stdout) == decode(meshctl("init").stdout)
 
 
 @pytest.mark.parametrize(

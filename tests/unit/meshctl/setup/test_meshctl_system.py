@@ -308,8 +308,8 @@ def test_what_cannot_be_removed_is_named(installed, meshctl, within, tmp_path):
 
 def test_init_writes_where_the_unit_reads_and_starts_it_each_time(meshctl, programs):
     first, again = (meshctl("init", "--bind", "127.0.0.1").stdout for _ in range(2))
-    assert first.startswith("wrote /etc/meshd/meshd.toml and keyring\nstarted meshd\non each additional host")
-    assert again.splitlines() == ["meshd runs", *first.splitlines()[2:4]]
+    assert first.startswith("wrote /etc/meshd/meshd.toml and keyring\nstarted meshd\n")
+    assert again.splitlines() == ["meshd runs", *first.splitlines()[2:3]]
     assert programs.called == ["systemctl enable --quiet --now meshd"] * 2
     assert meshctl("token").stderr.splitlines()[1].startswith("hint: start it: systemctl start meshd")
 
