@@ -5,6 +5,7 @@ import ipaddress
 import msgspec
 
 from meshd.core.plan.host.parents import ParentInterface, unsupported_device_error
+from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
@@ -78,6 +79,8 @@ def ask(network="yard", cookie=5, **more):
 
 async def make(cluster, driver="macvlan", **more):
     told = {"subnets": ("10.44.0.0/24",), "gateways": ("10.44.0.254",)} | more
+    if driver in LAN_DRIVERS:
+        told.setdefault("ip_range", told["subnets"])
     return await networks.create_network(cluster, NetworkRequest("yard", driver, **told))
 
 

@@ -95,7 +95,7 @@ def network() -> None:
     type=CIDR,
     multiple=True,
     help="Assign addresses automatically only from this range. "
-    "An endpoint can still request another with --ip.",
+    "An endpoint can still request another with --ip. Required for macvlan, and for ipvlan in mode l2.",
 )
 @repeatable_option("--exclude", type=IP, text="Never assign this address.")
 @click.option("--ipv6", is_flag=True, help="Add an IPv6 subnet.")

@@ -4,7 +4,6 @@ No flag is silently ignored. An existing network must match only the settings th
 """
 
 import ipaddress
-import shlex
 from typing import Any
 
 from meshctl import switches
@@ -30,7 +29,7 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
     """
     options = wanted.get("options") or {}
     name = options.get("network", wanted["name"])
-    _refuse_unsupported(wanted, name)
+    _refuse_unsupported(wanted)
     request = _network_request_body(wanted, name)
     local = {"metric": str(parse_metric_option(options["metric"]))} if "metric" in options else {}
     try:
@@ -40,6 +39,8 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
         found = _post_network(client, request)
     else:
         given = [key for key in FLAG_OPTIONS if key.replace("-", "_") in request]
+        if "ip_range" in request:
+            given.append("ip-range")
         if differences := network_differences(client, request, given):
             hint = "omit the differing settings to join the network as it is, or choose another name"
             if SWITCHES.get(options.get("encrypted", "no").lower()) and "encrypted" not in found["options"]:
@@ -66,13 +67,9 @@ def parse_metric_option(text: str) -> int:
     return found
 
 
-def _refuse_unsupported(wanted: dict[str, Any], name: str) -> None:
+def _refuse_unsupported(wanted: dict[str, Any]) -> None:
     ipam = (wanted.get("ipam_options") or {}).get("driver") or "host-local"
-    if any(subnet.get("lease_range") for subnet in wanted.get("subnets") or []):
-        create = f"meshctl network create {shlex.quote(name)} --subnet CIDR --ip-range CIDR"
-        flag = "--ip-range"
-        hint = f"run {create}, then join that network"
-    elif ipam != "host-local":
+    if ipam != "host-local":
         flag = f"--ipam-driver {ipam}"
         hint = "omit it: meshd assigns the addresses"
     elif wanted.get("network_interface"):
@@ -97,6 +94,9 @@ def _network_request_body(wanted: dict[str, Any], name: str) -> dict[str, Any]:
         "ipv6": bool(wanted.get("ipv6_enabled")),
         "options": {},
     }
+    for subnet in subnets:
+        if subnet.get("lease_range"):
+            _add_ip_range(request, subnet)
     for key, value in (wanted.get("options") or {}).items():
         if key == DOCKER_MTU:
             request["mtu"] = _parse_number_option(key, value)
@@ -111,6 +111,21 @@ def _network_request_body(wanted: dict[str, Any], name: str) -> dict[str, Any]:
         elif key not in LOCAL_OPTIONS:
             request["options"][key] = value
     return request
+
+
+def _add_ip_range(request: dict[str, Any], subnet: dict[str, Any]) -> None:
+    """Add a subnet's --ip-range, which podman passes as its first and last address. Raises Failed."""
+    whole = ipaddress.ip_network(subnet["subnet"])
+    first = ipaddress.ip_address(subnet["lease_range"].get("start_ip") or whole[0])
+    last = ipaddress.ip_address(subnet["lease_range"].get("end_ip") or whole[-1])
+    block = ipaddress.ip_network((first, whole.max_prefixlen - (int(first) ^ int(last)).bit_length()), False)
+    if int(first) - int(block[0]) > 1 or last != block[-1]:
+        what = f"meshd does not support --ip-range {first}-{last}; nothing was created"
+        raise Failed(what, "give the range in CIDR notation")
+    request.setdefault("ip_range", []).append(str(block))
+    # podman leaves out the first address of a CIDR block.
+    if block[0] not in (first, whole[0]) and str(block[0]) != subnet.get("gateway"):
+        request.setdefault("exclude", []).append(str(block[0]))
 
 
 def _parse_number_option(key: str, text: str) -> int:

@@ -79,9 +79,4 @@ async def creation_warnings(cluster: Cluster, network: Network, request: Network
     if not parent.missing:  # it may be a VLAN that meshd creates, or exist only on other hosts
         for problem, hint in parent_problems(ParentRequest(network, parent, (), occupied=False)):
             warnings.append(f"this host cannot use {network.name}: parent {parent.name} {problem}; {hint}")
-    if not (network.ip_range or is_ipvlan_l3(network)):
-        warnings.append(
-            f"network {network.name} assigns addresses from the whole subnet: if DHCP or other machines "
-            "use it too, recreate the network with an --ip-range that they leave free"
-        )
     return warnings

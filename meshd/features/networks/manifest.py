@@ -12,7 +12,14 @@ from meshd.core.state.addresses.layout import parse_address
 from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.added_subnets import plan_addition
 from meshd.core.state.networks.claims import NetworkResourceIndex
-from meshd.core.state.networks.lan import LAN_DRIVERS, mode_of, parent_of, user_options
+from meshd.core.state.networks.lan import (
+    LAN_DRIVERS,
+    mode_of,
+    needs_ip_range,
+    parent_of,
+    subnets_without_range,
+    user_options,
+)
 from meshd.core.state.networks.matching import differences, encryption_hint
 from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, check_added_subnets, check_labels
 from meshd.core.state.networks.subnets import choose_gateways, parse_prefix, parse_subnets
@@ -235,11 +242,14 @@ def _exported_settings(network: Network) -> dict[str, object]:
     on_lan = network.driver in LAN_DRIVERS
     # IPv4 first, as in a newly created network.
     subnets = sorted(network.subnets, key=lambda subnet: ":" in subnet.cidr)
+    ip_range = network.ip_range
+    if needs_ip_range(network.driver, network.options.get("mode")):  # up to 0.2.2314, it was optional
+        ip_range += subnets_without_range([subnet.cidr for subnet in subnets], ip_range)
     return {
         "driver": network.driver,
         "subnets": [subnet.cidr for subnet in subnets],
         "gateways": [subnet.gateway for subnet in subnets],
-        "ip_range": network.ip_range,
+        "ip_range": ip_range,
         "exclude": network.exclude,
         "internal": network.internal,
         "host_access": network.host_access,

@@ -13,7 +13,7 @@ from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import AddressLayout, Ip, cache_per_network
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encrypted import OPTION
-from meshd.core.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
+from meshd.core.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES, check_ip_range
 from meshd.core.state.networks.request import ID, KIND_OF_DRIVER, NetworkRequest, plan_network, why_unusable
 from meshd.core.swim.members import State
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
@@ -260,6 +260,7 @@ async def settings_from_request(
         hosts=hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
         vnis=vnis, routers=routers, encrypt_by_default=bool(reason),
     )  # fmt: skip
+    check_ip_range(network, request.ip_range)
     await encryption.require_wireguard_support(cluster, network, reason)
     return network
 

@@ -28,7 +28,7 @@ from meshd.core.state.networks.docker import (
     read,
     record_id,
 )
-from meshd.core.state.networks.lan import parent_of
+from meshd.core.state.networks.lan import needs_ip_range, parent_of, subnets_without_range
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.features.endpoints import reserved
@@ -154,6 +154,9 @@ async def ensure_bound_network(cluster: Cluster, cluster_lock: ClusterLock, dock
     async with cluster.locks.docker_network_lock:
         if (binding := binding_of(cluster, docker_id)) is not None:
             asked = _stored_request(binding)
+            if needs_ip_range(asked.driver, asked.mode):  # up to 0.2.2314, the range was optional
+                whole = subnets_without_range(asked.subnets, asked.ip_range)
+                asked = msgspec.structs.replace(asked, ip_range=asked.ip_range + whole)
             async with creation_lock(cluster_lock, asked, " ".join(sorted(asked.subnets))):
                 item = network_of(cluster, docker_id) or await networks.create_network(cluster, asked)
     if item is None:
@@ -279,7 +282,14 @@ async def bind_docker_network(
                 if asked.options.get(encrypted.OPTION) == "no":
                     await accept_clear_text(cluster, there)
             item = there or await networks.create_network(cluster, asked)
-        if encrypted.is_encrypted(networks.settings_from_record(item)):
+        facts = networks.settings_from_record(item)
+        if needs_ip_range(asked.driver, asked.mode):  # so that this host recreates it with the same range
+            subnets = [*map(ipaddress.ip_network, asked.subnets)]
+            ranges = (
+                text for text in facts.ip_range if any(map(ipaddress.ip_network(text).overlaps, subnets))
+            )
+            asked = msgspec.structs.replace(asked, ip_range=tuple(ranges))
+        if encrypted.is_encrypted(facts):
             asked.options[encrypted.OPTION] = "yes"  # as in ``remember_encryption``
         try:
             await _store_binding(endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())

@@ -1,6 +1,6 @@
 """The objects that Docker's network and IPAM drivers use."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
@@ -22,3 +22,5 @@ class DockerContext:
     container_names: ContainerNameSync
     dns_proxies: DnsProxies
     requesters: RequesterIdentifier
+    # Each subnet's --ip-range, from RequestPool until CreateNetwork, to which Docker does not pass it.
+    requested_ranges: dict[str, str] = field(default_factory=dict)

@@ -154,8 +154,9 @@ def test_a_lan_network_gets_the_router_that_doctor_advises(operator):
     narrow = "link add eth9 mtu 1400 up type veth peer name far9"
     wires.batch(host.ns, [narrow])
     made = host.meshctl(
-        "network", "create", "red", "-d", "macvlan", "--parent", "eth9", "--subnet", "10.9.0.0/24"
-    )
+        "network", "create", "red", "-d", "macvlan", "--parent", "eth9", "--subnet", "10.9.0.0/24",
+        "--ip-range", "10.9.0.0/24",
+    )  # fmt: skip
     assert "10.9.0.1 of network red is a guess" in made.stderr
     assert host.get("networks", "red")["mtu"] == 1400
     wires.batch(operator.lab.lan, ["link set lo up", "address add 198.51.100.7/32 dev lo"])

@@ -22,15 +22,15 @@ CARDS = (
 """Devices of the host: ``w0`` a bridge's port, ``w2`` down, ``w3`` up (without carrier), ``w4`` up, with an address."""
 
 LANS = {
-    "on-nix": "--subnet 10.61.0.0/24 --parent nix0",
-    "on-vlan": "--subnet 10.62.0.0/24 --parent nix0.10",
-    "on-port": "--subnet 10.63.0.0/24 --parent w0",
-    "on-down": "--subnet 10.64.0.0/24 --parent w2",
-    "on-else": "--subnet 10.65.0.0/24 --parent w4",
-    "on-wide": "--subnet 10.66.0.0/24 --parent w4 --mtu 9000",
-    "on-alone": "--subnet 10.67.0.0/24 --parent w5 --mode passthru",
+    "on-nix": "--subnet 10.61.0.0/24 --ip-range 10.61.0.0/24 --parent nix0",
+    "on-vlan": "--subnet 10.62.0.0/24 --ip-range 10.62.0.0/24 --parent nix0.10",
+    "on-port": "--subnet 10.63.0.0/24 --ip-range 10.63.0.0/24 --parent w0",
+    "on-down": "--subnet 10.64.0.0/24 --ip-range 10.64.0.0/24 --parent w2",
+    "on-else": "--subnet 10.65.0.0/24 --ip-range 10.65.0.0/24 --parent w4",
+    "on-wide": "--subnet 10.66.0.0/24 --ip-range 10.66.0.0/24 --parent w4 --mtu 9000",
+    "on-alone": "--subnet 10.67.0.0/24 --ip-range 10.67.0.0/24 --parent w5 --mode passthru",
     "yard": "--subnet 192.0.2.0/24 --ip-range 192.0.2.64/26",
-    "yard-vepa": "--subnet 198.51.100.0/24 --opt check-subnet=no --parent eth0 --mode vepa",
+    "yard-vepa": "--subnet 198.51.100.0/24 --ip-range 198.51.100.0/24 --opt check-subnet=no --parent eth0 --mode vepa",
 }
 """macvlan networks, all of which can be made: whether a device is right, each host says for itself."""
 
@@ -72,6 +72,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     "a mode that does not exist": (f"{CREATE} --mode l2", FAILED, "macvlan has no mode 'l2'"),
     "a parent for an overlay": ("network create new --parent eth0", FAILED, "an overlay network has no parent"),
     "no subnet": ("network create new -d macvlan", FAILED, "a macvlan network needs the LAN's own subnet"),
+    "no range": (CREATE, FAILED, r"network new needs an --ip-range in 10\.70\.0\.0/24"),
     "a gateway that is outside": (
         f"{CREATE} --gateway 10.71.0.1", FAILED, r"gateway 10\.71\.0\.1 is outside the subnets \(10\.70\.0\.0/24\)",
     ),

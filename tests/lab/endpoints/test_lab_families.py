@@ -66,7 +66,7 @@ def test_an_ip_range_is_any_part_of_a_v6_subnet(lab3: Lab, new_network: NewNetwo
 
 
 def test_on_the_lan_too(lab3: Lab, new_network: NewNetwork, attach: Attach) -> None:
-    lan = new_network("-d", "macvlan", *SUBNETS, "--opt", "check-subnet=no")
+    lan = new_network("-d", "macvlan", *SUBNETS, "--ip-range", "172.16.238.0/24", "--opt", "check-subnet=no")
     made = [
         attach(host, lan, *both(str(number), str(number))) for number, host in enumerate(lab3.hosts, start=10)
     ]

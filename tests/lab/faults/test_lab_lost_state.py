@@ -306,7 +306,7 @@ def test_what_the_released_version_ran_is_adopted_with_its_published_ports(lab: 
 @pytest.mark.parametrize("lab", [1], indirect=True)
 def test_a_container_on_the_lan_that_a_backup_lacks_is_adopted(lab: Lab) -> None:
     (host,) = lab.hosts
-    subnet = ("--subnet", "10.7.0.0/24", "--opt", "check-subnet=no")
+    subnet = ("--subnet", "10.7.0.0/24", "--ip-range", "10.7.0.0/24", "--opt", "check-subnet=no")
     host.json("network", "create", "lan", "-d", "macvlan", "--parent", "eth0", *subnet)
     one = attached(lab, host, "lan", "one")
     backup = shutil.copytree(host.dir / "state", lab.dir / "backup")

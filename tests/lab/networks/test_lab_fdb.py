@@ -50,7 +50,7 @@ def test_bridge_network_lists_only_its_own_endpoints(
 
 
 def test_macvlan_network_is_refused(lab2: Lab, new_network: NewNetwork) -> None:
-    network = new_network("-d", "macvlan", "--subnet", "198.51.100.0/24")
+    network = new_network("-d", "macvlan", "--subnet", "198.51.100.0/24", "--ip-range", "198.51.100.0/24")
     done = lab2.hosts[0].meshctl("network", "fdb", network)
     assert done.returncode != 0
     assert "macvlan uses no bridge or tunnel" in done.stderr

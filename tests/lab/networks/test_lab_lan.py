@@ -165,7 +165,7 @@ def test_what_this_kernel_lacks_is_refused_by_name_or_works(lab2: Lab, new_netwo
         made = host.run("ip", "link", "add", "link", "eth0", "name", "t0", "type", kind, *more)
         has[kind] = made.returncode == 0
         host.run("ip", "link", "del", "t0")
-    lan = ("--subnet", "10.71.0.0/24", "--opt", "check-subnet=no")
+    lan = ("--subnet", "10.71.0.0/24", "--ip-range", "10.71.0.0/24", "--opt", "check-subnet=no")
     if not has["ipvlan"]:
         assert "has no ipvlan (CONFIG_IPVLAN)" in refused(
             host, "network", "create", "ipv", "-d", "ipvlan", *lan

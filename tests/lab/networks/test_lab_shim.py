@@ -98,7 +98,7 @@ def test_where_a_host_cannot_have_a_device_it_is_refused_and_the_limitation_is_t
     lab2: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
     host = lab2.hosts[0]
-    lan = ("-d", "macvlan", "--subnet", "10.62.0.0/24", "--host-access")
+    lan = ("-d", "macvlan", "--subnet", "10.62.0.0/24", "--ip-range", "10.62.0.0/24", "--host-access")
     for mode in ("private", "passthru"):
         told = refused(host, "network", "create", "no", *lan, "--mode", mode)
         assert "except with ipvlan and the macvlan modes bridge and vepa" in told

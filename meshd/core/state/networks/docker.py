@@ -10,7 +10,7 @@ import msgspec
 
 from meshd import shell
 from meshd.core.state.networks import encrypted, kubernetes, switches
-from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.core.state.networks.lan import LAN_DRIVERS, needs_ip_range
 from meshd.core.state.networks.matching import differences, encryption_hint
 from meshd.core.state.networks.request import NAME, OPTIONS, NetworkRequest, check_options
 from meshd.errors import BadRequest, Conflict
@@ -35,6 +35,7 @@ class CreateArguments(msgspec.Struct, frozen=True):
     internal: bool = False
     ipv6: bool = False
     ours: bool = True  # whether meshd's IPAM driver allocates the addresses
+    ip_range: tuple[str, ...] = ()  # the --ip-range values, as far as meshd can know them
 
 
 LABEL = "com.docker.network.id"
@@ -71,6 +72,7 @@ def read(wanted: CreateArguments) -> NetworkRequest:
         driver=driver,
         subnets=tuple(subnet.cidr for subnet in wanted.subnets),
         gateways=tuple(subnet.gateway for subnet in wanted.subnets if subnet.gateway),
+        ip_range=wanted.ip_range if needs_ip_range(driver, mode) else (),
         exclude=wanted.aux,
         ipv6=wanted.ipv6,
         internal=wanted.internal,

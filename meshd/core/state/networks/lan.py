@@ -6,6 +6,7 @@ it. Each host checks its own parent interface (plan/host/parents.py).
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from ipaddress import ip_network
 
 from meshd.core.state.addresses.layout import RANGE_FIRST
 from meshd.errors import BadRequest, Conflict
@@ -122,6 +123,34 @@ def build_lan_options(
         _check_parent_mode(driver, parent, mode, on_parent(parent))
     told = {"mode": mode} | ({} if parent is None else {"parent": parent})
     return {**options, **told}
+
+
+def needs_ip_range(driver: str, mode: str | None) -> bool:
+    """Return whether a network shares its subnets with other machines. In modes l3 and l3s it has its own."""
+    return driver in LAN_DRIVERS and mode not in ROUTED_MODES
+
+
+def subnets_without_range(subnets: Sequence[str], ip_range: Sequence[str]) -> tuple[str, ...]:
+    """Return the subnets that lack a range. IPv6 addresses follow the IPv4 range, if the network has IPv4."""
+    deciding = [cidr for cidr in subnets if ":" not in cidr] or subnets
+    starts = [ip_network(text).network_address for text in ip_range]
+    return tuple(cidr for cidr in deciding if not any(start in ip_network(cidr) for start in starts))
+
+
+def check_ip_range(network: Network, ip_range: Sequence[str]) -> None:
+    """Raise BadRequest unless the user has said which addresses of a LAN a new network may assign.
+
+    Probing an address is not enough, because a machine that is switched off does not answer.
+    """
+    if not needs_ip_range(network.driver, network.options.get("mode")):
+        return
+    if missing := subnets_without_range([subnet.cidr for subnet in network.subnets], ip_range):
+        raise BadRequest(
+            f"network {network.name} needs an --ip-range in {missing[0]}, or a container could take the "
+            "address of a machine that is switched off; nothing was created",
+            "set --ip-range (in a file, ip_range) to a block outside the router's DHCP pool in which no "
+            f"machine has a fixed address; if no other machine uses the subnet, set it to {missing[0]}",
+        )
 
 
 def user_options(network: Network) -> dict[str, str]:

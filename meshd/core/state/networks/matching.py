@@ -85,7 +85,7 @@ def _setting_pairs(
         "driver": (network.driver, request.driver),
         "subnet": _compared_values([subnet.cidr for subnet in network.subnets], subnets),
         "gateway": _compared_values([subnet.gateway for subnet in network.subnets], gateways),
-        "ip-range": (sorted(network.ip_range), sorted(ranges)),
+        "ip-range": _compared_ranges(network, ranges),
         "exclude": excluded if exact else _compared_values(*excluded),
         "ipv6": (has_v6, wants_v6),
         "internal": (network.internal, request.internal),
@@ -116,6 +116,13 @@ def _setting_pairs(
 def _compared_values(there: list[str], asked: list[str]) -> tuple[list[str], list[str]]:
     """Return (actual, requested) values to compare. Both are ``there`` if it has all values in ``asked``."""
     return (there, there) if {*asked} <= {*there} else (there, asked)
+
+
+def _compared_ranges(network: Network, asked: list[str]) -> tuple[list[str], list[str]]:
+    """Return (actual, requested) ranges to compare. A whole subnet as the range is the same as none."""
+    there = sorted(network.ip_range)
+    differing = {*there} ^ {*asked}
+    return there, there if differing <= {subnet.cidr for subnet in network.subnets} else sorted(asked)
 
 
 def _format_setting(value: object) -> str:

@@ -18,6 +18,7 @@ from meshd.core.state.networks.lan import (
     SHIM_MODES,
     build_lan_options,
     driver_with_article,
+    needs_ip_range,
     parent_of,
     subnet_scope_parent,
     user_options,
@@ -299,8 +300,15 @@ def check_added_subnets(
     """Check subnets that are to be added to a network.
 
     Raises Conflict if one overlaps a network or a host's route, and BadRequest if the MTU is too small for
-    IPv6.
+    IPv6, or if the network would assign a whole subnet of a LAN that it shares with other machines.
     """
+    is_partial = {*network.ip_range} - {subnet.cidr for subnet in network.subnets}
+    if is_partial and prefixes and needs_ip_range(network.driver, network.options.get("mode")):
+        raise BadRequest(
+            f"subnet {prefixes[0]} needs an --ip-range, which cannot be added to network {network.name}; "
+            "nothing was changed",
+            "create a second network on the same parent, with that subnet and an --ip-range",
+        )
     if 0 < network.mtu < config.MTU_MIN_V6 and any(prefix.version == 6 for prefix in prefixes):
         raise BadRequest(
             f"network {network.name} has an mtu of {network.mtu}: IPv6 (RFC 8200) needs "

@@ -25,6 +25,7 @@ from meshd.model import Network, Subnet
 
 POOL_MAX_BITS = 24  # the most host bits in an IPv4 subnet, so the largest subnet is a /8
 EXCLUDE_MAX = 256  # the most --exclude addresses per network
+RANGES_MAX = 8  # the most --ip-range values that a network's record can hold
 
 OTHER_GATEWAY = "choose an address between the subnet's first and last addresses, or omit --gateway"
 
@@ -262,4 +263,10 @@ def _parse_ip_ranges(prefixes: Sequence[Prefix], texts: Sequence[str]) -> tuple[
                 "specify one range per subnet, and use --exclude for single addresses",
             )
         seen[subnet] = inner
+    if len(seen) > RANGES_MAX:  # a whole subnet as the range has no effect, so it need not be stored
+        seen = {subnet: inner for subnet, inner in seen.items() if inner != subnet}
+    if len(seen) > RANGES_MAX:
+        raise BadRequest(
+            f"{len(seen)} ip-ranges were given; the limit is {RANGES_MAX}", "create a second network"
+        )
     return tuple(str(inner) for inner in seen.values())

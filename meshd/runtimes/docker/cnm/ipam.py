@@ -78,6 +78,9 @@ async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestP
         found = binding.find_network_by_subnets(cluster, [str(subnet)])
     if part and not (part.version == subnet.version and part.subnet_of(subnet)):  # type: ignore[arg-type]
         raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "choose a range inside the subnet")
+    ctx.requested_ranges.pop(str(subnet), None)
+    if part and found is None:
+        ctx.requested_ranges[str(subnet)] = str(part)
     network = found.id if found is not None and name is not None else b""
     data = {} if found is None else {cnm.GATEWAY: f"{_gateway(found, subnet)}/{subnet.prefixlen}"}
     return cnm.RequestPoolResponse(str(Pool(network, subnet, part)), str(subnet), data)

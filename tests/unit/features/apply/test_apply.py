@@ -46,6 +46,7 @@ service.web.ports = 80
 [network.lan]
 driver = "macvlan"
 subnets = "198.51.100.0/24"
+ip_range = "198.51.100.0/24"
 parent = "eth1"
 mode = "vepa"
 
@@ -128,7 +129,7 @@ async def test_a_file_is_read_however_it_was_saved(site, encoding, newline):
         (BLUE + f"allow = {{from={[*range(200)]}, to={[*range(101)]}}}", "3: network.blue.allow", "20200 pairs"),
         (BLUE + "isolate = [{ingress = false}]", "3: network.blue.isolate[1]", "neither"),
         (BLUE + "isolate = [{select = 'outside'}]", "3: network.blue.isolate[1]", "cannot be isolated"),
-        (BLUE + "driver = 'macvlan'\nisolate = [{}]", "4: network.blue.isolate[1]", "macvlan"),
+        (BLUE + "driver = 'macvlan'\nip_range = '10.1.0.0/24'\nisolate = [{}]", "5: network.blue.isolate[1]", "macvlan"),
         (BLUE + "test = [{from='a', to='b', expect='drop'}]", "3: network.blue.test[1].expect", '"deny"'),
         (BLUE + "test = [{from='host', to='outside', expect='deny'}]", "3: network.blue.test[1]", "no flow"),
         (BLUE + "service.a.ports = 0", "3: network.blue.service.a", "from 1 to"),

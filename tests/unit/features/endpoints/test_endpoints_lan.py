@@ -245,7 +245,7 @@ async def test_two_networks_in_two_modes_do_not_share_the_device_that_both_found
     await make(cluster)
     await attach(cluster, ask(cookie=1))
     other = NetworkRequest("other", "macvlan", subnets=("10.45.0.0/24",), mode="vepa",
-                           options={"check-subnet": "no"})  # fmt: skip
+                           ip_range=("10.45.0.0/24",), options={"check-subnet": "no"})  # fmt: skip
     await networks.create_network(cluster, other)
     with pytest.raises(
         Conflict, match="eth0 of network other is used in macvlan mode bridge by network yard"

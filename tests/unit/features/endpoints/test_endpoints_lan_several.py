@@ -16,7 +16,9 @@ async def network(cluster, name, parent, **more):
     subnets = (f"10.50.{len(cluster.networks)}.0/24",)
     await create_network(
         cluster,
-        NetworkRequest(name, "macvlan", subnets, parent=parent, options={"check-subnet": "no"}, **more),
+        NetworkRequest(
+            name, "macvlan", subnets, ip_range=subnets, parent=parent, options={"check-subnet": "no"}, **more
+        ),
     )
 
 

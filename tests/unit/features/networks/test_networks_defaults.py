@@ -44,7 +44,6 @@ async def create(host, request):
         (["10.44.0.253", "10.44.0.254"], {"gateways": ("10.44.0.254",)}, "10.44.0.254", ""),
         (["10.44.0.254"], {"gateways": ("10.44.0.7",)}, "10.44.0.7", "router 10.44.0.254"),
         (["10.44.0.254"], {"exclude": ("10.44.0.254",)}, "10.44.0.1", "router 10.44.0.254"),
-        (["10.44.0.254"], {"ip_range": ()}, "10.44.0.254", "--ip-range"),
         ([], {"parent": "eth1", "gateways": ("10.44.0.7",)}, "10.44.0.7", "eth1 is on a different LAN"),
         (["fd44::fe"], YARD6, "fd44::fe", ""),
         (["fe80::1"], YARD6, "fd44::1", "is a guess"),
@@ -92,11 +91,10 @@ async def test_an_existing_network_keeps_its_gateway_and_doctor_reports_it():
     assert "10.44.0.1 of network yard is not this host's router 10.44.0.254" in finding.detail
 
 
-async def test_apply_takes_the_routers_warns_once_and_can_be_repeated():
+async def test_apply_takes_the_routers_and_can_be_repeated():
     host = host_with("10.44.0.254", "10.46.0.254")
-    head = 'version = 1\n[network.yard]\ndriver = "macvlan"\n'
-    (warning,) = (await apply(host, head + 'subnets = ["10.44.0.0/24"]')).warnings
-    assert "--ip-range" in warning
+    head = 'version = 1\n[network.yard]\ndriver = "macvlan"\nip_range = ["10.44.0.0/24"]\n'
+    assert not (await apply(host, head + 'subnets = ["10.44.0.0/24"]')).warnings
     both = head + 'subnets = ["10.44.0.0/24", "10.46.0.0/24"]'
     await apply(host, both)
     host.kernel.default_hops = host_with("10.44.0.7", "10.46.0.7").kernel.default_hops
@@ -109,7 +107,7 @@ async def test_apply_takes_the_routers_warns_once_and_can_be_repeated():
 
 async def test_an_added_subnet_gets_its_router_and_the_update_can_be_repeated():
     host = host_with("10.46.0.254")
-    await create(host, replace(YARD, subnets=("10.44.0.0/24", "fd44::/64")))
+    await create(host, replace(YARD, subnets=("10.44.0.0/24", "fd44::/64"), ip_range=("10.44.0.0/24",)))
     for _ in range(2):
         item = await update_network(host, "yard", NetworkUpdate(("10.46.0.0/24", "fd46::/64"), ("fd46::9",)))
         assert [each.gateway for each in item.body.subnets[2:]] == ["10.46.0.254", "fd46::9"]

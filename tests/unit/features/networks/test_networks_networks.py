@@ -330,7 +330,9 @@ async def test_two_networks_that_two_halves_of_a_cluster_made_of_one_lan_are_an_
     world.cut_off.add(two.me)
     for host, name in ((one, "red"), (two, "blue")):
         host.kernel.lan = FakeLan(host)
-        await create_network(host, NetworkRequest(name, "macvlan", ("192.0.2.0/24",)))
+        await create_network(
+            host, NetworkRequest(name, "macvlan", ("192.0.2.0/24",), ip_range=("192.0.2.0/24",))
+        )
         ConflictWatch(host).check()
         assert not host.alarms
     world.heal()

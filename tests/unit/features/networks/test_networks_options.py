@@ -30,6 +30,8 @@ FLAGS = ("driver", "mtu", "parent", "broadcast")  # settings that the runtimes p
 def split(settings):
     """Return the request's own fields, and its options."""
     fields = {key: value for key, value in settings.items() if key in (*FLAGS, "internal")}
+    if settings.get("driver") == "macvlan":
+        fields["ip_range"] = [SUBNET]
     return fields | {"subnets": [SUBNET]}, {key: settings[key] for key in settings.keys() - fields.keys()}
 
 

@@ -151,8 +151,8 @@ async def test_a_services_backends_stay_isolated_when_the_service_is_removed(sit
 @pytest.mark.parametrize(
     "network, reason",
     [
-        ({"driver": "macvlan"}, "macvlan"),
-        ({"driver": "ipvlan"}, "ipvlan"),
+        ({"driver": "macvlan", "ip_range": ("10.1.0.0/24",)}, "macvlan"),
+        ({"driver": "ipvlan", "ip_range": ("10.1.0.0/24",)}, "ipvlan"),
         ({"options": {"allow": "forwarding"}}, "forwarding"),
     ],
 )

@@ -64,7 +64,10 @@ def test_a_network_that_is_there_is_joined_and_another_is_made_with_what_podman_
         ({"options": {"mtu": "large"}}, "option mtu cannot be 'large'"),
         ({"options": {"broadcast": "maybe"}}, "option broadcast cannot be 'maybe'"),
         ({"options": {"metric": "9" * 10}}, "option metric cannot be"),
-        ({"subnets": [{"subnet": "10.1.0.0/24", "lease_range": {"a": 1}}]}, "does not support --ip-range"),
+        (
+            {"subnets": [{"subnet": "10.1.0.0/24", "lease_range": {"end_ip": "10.1.0.9"}}]},
+            "does not support --ip-range",
+        ),
         ({"ipam_options": {"driver": "dhcp"}}, "does not support --ipam-driver dhcp"),
         ({"network_interface": "br0"}, "does not support --interface-name"),
         ({"network_dns_servers": ["192.0.2.53"]}, "does not support --dns"),

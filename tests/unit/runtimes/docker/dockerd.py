@@ -56,7 +56,16 @@ class Engine:
 
     # --- what `docker` commands come to -----------------------------------------------------------------------
     async def create(
-        self, docker_id=NET, options=None, ipam=None, pool="", gateway="", v6=None, aux=None, **labels
+        self,
+        docker_id=NET,
+        options=None,
+        ipam=None,
+        pool="",
+        gateway="",
+        v6=None,
+        aux=None,
+        ip_range="",
+        **labels,
     ):
         """docker network create --ipam-driver meshd; ``ipam`` None: with Docker's own IPAM."""
         data = []
@@ -68,9 +77,10 @@ class Engine:
                     {"AddressSpace": "LocalDefault", "Pool": given, "Gateway": gateway, "AuxAddresses": aux}
                 )
                 continue
+            part = ip_range if (":" in ip_range) == family6 else ""
             got = await self.well(
                 "IpamDriver.RequestPool",
-                {"AddressSpace": "meshd", "Pool": given, "SubPool": "", "Options": ipam, "V6": family6},
+                {"AddressSpace": "meshd", "Pool": given, "SubPool": part, "Options": ipam, "V6": family6},
             )
             told = got["Data"].get("com.docker.network.gateway")
             if told is None or gateway:
@@ -134,6 +144,8 @@ class Engine:
 
 
 async def blue(cluster, name="blue", driver="overlay", subnets=("10.1.0.0/20",), **more):
+    if driver == "macvlan":
+        more.setdefault("ip_range", subnets)
     return await networks.create_network(cluster, NetworkRequest(name, driver, subnets, **more))
 
 

@@ -941,7 +941,12 @@ async def test_on_a_macvlan_network_an_address_that_a_stranger_has_is_passed_ove
 ):
     engine = Engine(World().hosts[0])
     options = {"driver": "macvlan", "parent": "eth0", "mode": "private"}
-    assert await engine.create(ipam={}, pool="10.44.0.0/24", gateway="10.44.0.254", options=options) == {}
+    assert (
+        await engine.create(
+            ipam={}, pool="10.44.0.0/24", gateway="10.44.0.254", ip_range="10.44.0.0/24", options=options
+        )
+        == {}
+    )
     engine.cluster.kernel.lan.held = {bytes((10, 44, 0, last)): mac for last, mac in OTHERS}
     made = await engine.run()
     assert engine.endpoints() == [(EP[:12], ["10.44.0.2"])]
@@ -962,7 +967,9 @@ async def test_on_a_macvlan_network_an_address_that_a_stranger_has_is_passed_ove
 async def test_a_vlan_sub_interface_goes_with_the_address_whose_endpoint_never_came(autojump_clock):
     engine = Engine(World().hosts[0])
     options = {"driver": "macvlan", "parent": "eth0.10"}
-    await engine.create(ipam={}, pool="10.44.0.0/24", gateway="10.44.0.254", options=options)
+    await engine.create(
+        ipam={}, pool="10.44.0.0/24", gateway="10.44.0.254", ip_range="10.44.0.0/24", options=options
+    )
     ask = {"PoolID": engine.pools[NET, 4], "Address": ""}
     given = (await engine.well("IpamDriver.RequestAddress", ask))["Address"].partition("/")[0]
     assert set(engine.cluster.kernel.links) == {"eth0.10"}

@@ -150,7 +150,7 @@ async def test_a_device_that_is_not_here_ends_its_endpoint_unless_it_may_be_in_t
     autojump_clock, kind, left, call, stays
 ):
     engine = Engine(World().hosts[0])
-    await engine.create(ipam={}, pool="10.44.0.0/24", options={"driver": kind})
+    await engine.create(ipam={}, pool="10.44.0.0/24", ip_range="10.44.0.0/24", options={"driver": kind})
     await engine.run(ip="10.44.0.7")
     engine.cluster.kernel.links_exist = lambda _: set()
     if left:

@@ -48,7 +48,7 @@ async def test_of_lans_with_one_subnet_docker_keeps_its_own_and_has_to_name_anot
     engine = Engine(World().hosts[0])
     cluster, pool = engine.cluster, "10.44.0.0/24"
     options = {"driver": "macvlan", "parent": "eth0"}
-    assert await engine.create(ipam={}, pool=pool, options=options) == {}
+    assert await engine.create(ipam={}, pool=pool, ip_range=pool, options=options) == {}
     other = await engine.create(NET2, ipam={}, pool=pool, options={**options, "parent": "eth1"})
     assert "parent is eth0, not eth1" in other["Err"]
     for number in range(10, 18):  # ids are drawn: some of these come before that of Docker's network
