@@ -514,11 +514,13 @@ def test_shared_is_refused_where_it_cannot_apply(daemon, meshctl, words):
     assert (result.exit_code, result.stdout, daemon.requests) == (2, "", [])
 
 
-def test_token_never_falls_back_to_the_shared_one(daemon, meshctl):
+@pytest.mark.parametrize(("status", "said"), [(503, "refused"), (404, "older than meshctl")])
+def test_token_never_falls_back_to_the_shared_one(daemon, meshctl, status, said):
     daemon.answers |= {"GET /v1/members": (200, [ME]), "GET /v1/token": (200, CARRIED._asdict())}
-    daemon.answers["POST /v1/invitations"] = (503, {"error": "the disk is full"})
+    daemon.answers["POST /v1/invitations"] = (status, {"error": "refused"})
     result = meshctl("token")
     assert (result.exit_code, result.stdout) == (1, "")
+    assert said in result.stderr
 
 
 def has_the_new_key(daemon, keyring, invitation):
