@@ -37,7 +37,9 @@ def set_up(host: Host, *command: str, package: Path | None = None) -> dict[str, 
     said: dict[str, object] = host.json(*command, "--name", host.name, "--config-dir", str(host.dir / "etc"))
     host.configure(gossip={"keyring": "/etc/meshd/keyring"}, log={"format": "console"})
     host.start(package)
-    return host.json("token") if command[0] == "init" else said
+    if command[0] == "init":
+        said = host.json("token", "--shared") if package else host.json("token")
+    return said
 
 
 def addresses(host: Host) -> dict[str, str]:
@@ -154,6 +156,7 @@ def test_a_named_interface_is_followed_whatever_address_it_has(lab: Lab) -> None
     second_card(lab, first, second)
     token = set_up(first, "init", "--bind", "eth1")["token"]
     set_up(second, "join", "--bind", "eth1", str(token))
+    first.wait_alive(2)
     wires.batch(second.ns, [f"addr del {private(second)}/24 dev eth1", "addr add 198.51.100.77/24 dev eth1"])
     for host in lab.hosts:
         wait_for("it is followed", 45, lambda host=host: addresses(host)["host2"] == "198.51.100.77")

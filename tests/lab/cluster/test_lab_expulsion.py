@@ -75,7 +75,7 @@ def test_nothing_stands_that_an_expelled_host_did_through_a_member_that_missed_i
     victim.start()
     says(victim, "waiting for: host1)")
     thief.json("key", "rotate")
-    token = thief.json("token")["token"]
+    token = thief.json("token", "--shared")["token"]
     thief.stop()
     set_up_anew(thief, token)
     thief.start()

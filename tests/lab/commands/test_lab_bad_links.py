@@ -72,7 +72,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     "a mode that does not exist": (f"{CREATE} --mode l2", FAILED, "macvlan has no mode 'l2'"),
     "a parent for an overlay": ("network create new --parent eth0", FAILED, "an overlay network has no parent"),
     "no subnet": ("network create new -d macvlan", FAILED, "a macvlan network needs the LAN's own subnet"),
-    "no range": (CREATE, FAILED, r"network new needs an --ip-range in 10\.70\.0\.0/24"),
+    "no range": (CREATE, FAILED, r"network new needs an --ip-range in 10\.70\.0\.0/24, .*"),
     "a gateway that is outside": (
         f"{CREATE} --gateway 10.71.0.1", FAILED, r"gateway 10\.71\.0\.1 is outside the subnets \(10\.70\.0\.0/24\)",
     ),

@@ -518,6 +518,21 @@ def test_networks_of_dockers_own_are_joined_by_their_subnet(
     )
 
 
+@pytest.mark.every_docker
+def test_a_lan_network_needs_dockers_ip_range(engines: list[Engine]) -> None:
+    one = engines[0]
+    create = ("network", "create", "-d", "meshd", "--ipam-driver", "meshd", "-o", "driver=macvlan")
+    lan = ("--subnet", "10.78.0.0/24", "-o", "check-subnet=no")
+    assert "needs an --ip-range" in one.refused(*create, *lan, "yard")
+    one.well(*create, *lan, "--ip-range", "10.78.0.128/26", "yard")
+    (made,) = [each for each in one.host.get("networks") if each["subnets"] == ["10.78.0.0/24"]]
+    assert one.host.get("networks", made["name"])["ip_range"] == ["10.78.0.128/26"]
+    one.run("y1", "yard")
+    assert ipaddress.ip_address(one.ip("y1", "yard")) in ipaddress.ip_network("10.78.0.128/26")
+    one.well("rm", "-f", "y1")
+    one.well("network", "rm", "yard")
+
+
 BAD = {
     "no such network": (("-o", "network=nosuch", "--ipam-driver", "meshd", "--ipam-opt", "network=nosuch"), "no network 'nosuch'"),
     "no name for IPAM": (("-o", "network={net}"), "run meshctl docker create {net}, or pass"),

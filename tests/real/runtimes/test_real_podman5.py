@@ -111,6 +111,13 @@ def test_options_are_honoured(on):
     assert [(each["allow"], each["labels"]) for each in on.endpoints()] == [(["forwarding"], {"app": "vpn"})]
 
 
+def test_a_lan_network_needs_podmans_ip_range(on):
+    create = "podman network create -d meshd -o driver=macvlan --subnet 10.69.0.0/24"
+    assert "needs an --ip-range" in on.attempt(f"{create} yard")[1]
+    on(f"{create} --ip-range 10.69.0.128/26 yard")
+    assert on.host.get("networks", "yard")["ip_range"] == ["10.69.0.128/26"]
+
+
 @pytest.mark.parametrize(
     ("flag", "error"),
     [
