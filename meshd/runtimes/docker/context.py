@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
 from meshd.runtimes.docker.containers.containernames import ContainerNameSync
+from meshd.runtimes.docker.containers.defaultaddress import DefaultBindAddress
 from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
 from meshd.runtimes.docker.dns.dnsproxies import DnsProxies
 from meshd.system.agent.cluster import Cluster
@@ -22,5 +23,6 @@ class DockerContext:
     container_names: ContainerNameSync
     dns_proxies: DnsProxies
     requesters: RequesterIdentifier
+    default_address: DefaultBindAddress
     # Each subnet's --ip-range, from RequestPool until CreateNetwork, to which Docker does not pass it.
     requested_ranges: dict[str, str] = field(default_factory=dict)

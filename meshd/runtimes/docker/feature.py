@@ -131,6 +131,7 @@ class DockerFeature(Feature):
     async def load(self) -> "DockerContext":
         """Return the drivers' context. The first call creates it."""
         from meshd.runtimes.docker.containers.containernames import ContainerNameSync
+        from meshd.runtimes.docker.containers.defaultaddress import DefaultBindAddress
         from meshd.runtimes.docker.context import DockerContext
 
         if self.ctx is None:
@@ -143,8 +144,9 @@ class DockerFeature(Feature):
             # dockerd's first requests arrive before the task that starts the helper. They must wait for it.
             names.proxies.expected = True
             self.ctx = DockerContext(
-                cluster, endpoint_ctx, self._cluster_lock, resolver, names, names.proxies, names.requesters
-            )
+                cluster, endpoint_ctx, self._cluster_lock, resolver, names, names.proxies, names.requesters,
+                DefaultBindAddress(names.requesters),
+            )  # fmt: skip
             self._in_use.set()
         return self.ctx
 

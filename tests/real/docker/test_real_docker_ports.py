@@ -1,5 +1,6 @@
-"""A published port follows Docker's default route from meshd's network to Docker's own bridge, and back."""
+"""A published port takes Docker's default address, and follows its default route from one network to another."""
 
+import json
 import sys
 from collections.abc import Iterator
 
@@ -59,3 +60,29 @@ def test_a_port_moves_to_dockers_bridge_and_back_after_the_vxlan_port_was_change
     served(by_meshd=False)
     engine.well("network", "disconnect", "aaa", "web")
     served(by_meshd=True)
+
+
+@pytest.mark.parametrize("default", ["127.0.0.1", "0.0.0.0", "::"])
+def test_a_port_without_an_address_opens_where_it_would_on_dockers_bridge(
+    engine: Engine, default: str
+) -> None:
+    if engine.version < 26:
+        pytest.skip("Docker 20.10 has no default-network-opts")
+    engine.docker("rm", "-f", "web")
+    engine.stop()
+    engine.start(f"--default-network-opt=bridge=com.docker.network.bridge.host_binding_ipv4={default}")
+    engine.host.json("network", "create", "dual", "--ipv6")
+    engine.join("dual")
+    engine.well("network", "create", "--ipv6", "--subnet=fd00:d0c::/64", "own")
+    try:
+        engine.run("plain", "own", "-p", "8081:80")
+        engine.run("web", "dual", "-p", "8082:80", "-p", "0.0.0.0:8083:80")
+        bound = json.loads(engine.well("inspect", "-f", "{{json .NetworkSettings.Ports}}", "plain"))["80/tcp"]
+        prefix = {("127.0.0.1",): "127.0.0.1:", ("0.0.0.0", "::"): "", ("::",): "[::]:"}[
+            tuple(sorted(each["HostIp"] for each in bound))
+        ]
+        (endpoint,) = engine.endpoints()
+        assert {*endpoint["published"]} == {f"{prefix}8082:80/tcp", "0.0.0.0:8083:80/tcp"}
+    finally:
+        engine.docker("rm", "-f", "plain", "web")
+        engine.docker("network", "rm", "own", "dual")

@@ -115,6 +115,35 @@ def test_containers_find_each_other_by_dockers_names(lan: BootedLan) -> None:
     assert "SupplementaryGroups" not in second.sh("systemctl cat meshd")
 
 
+def test_dockers_default_address_is_read_despite_the_sandbox_also_while_docker_starts(lan: BootedLan) -> None:
+    host = lan.hosts[0]
+    if dockers.default() < 26:
+        pytest.skip("Docker 20.10 has no default-network-opts")
+    default = {
+        "default-network-opts": {"bridge": {"com.docker.network.bridge.host_binding_ipv4": "127.0.0.1"}}
+    }
+
+    def publishes(port: str) -> bool:
+        return [port] in [each["published"] for each in json.loads(host.sh("meshctl -o json endpoint ls"))]
+
+    host.sh(
+        f"docker run -d --name db --restart always --stop-timeout 0 --network {NETWORK} -p 5432:80 {IMAGE}"
+    )
+    try:
+        assert publishes("5432:80/tcp")
+        host.write("/etc/docker/daemon.json", json.dumps(DAEMON | default))
+        host.sh("chmod 600 /etc/docker/daemon.json; systemctl restart docker")
+        wait_for("the port on loopback", partial(publishes, "127.0.0.1:5432:80/tcp"), DOCKER_S)
+        survey = (
+            "curl -s --unix-socket /run/meshd/api.sock 'http://meshd/v1/compose/shop?networks=shop_default'"
+        )
+        assert [each["bind_address"] for each in json.loads(host.sh(survey))["hosts"]] == ["127.0.0.1", ""]
+    finally:
+        host.write("/etc/docker/daemon.json", json.dumps(DAEMON))
+        host.sh("docker rm -f db; systemctl restart docker")
+        wait_for("web to run again", partial(runs, host), DOCKER_S)
+
+
 @pytest.mark.parametrize(
     "command", ["systemctl restart meshd", "systemctl kill --signal=SIGKILL meshd.service"]
 )

@@ -144,6 +144,7 @@ class CnmApi:
             if not self.access.may_change(request.peer):
                 what = f"uid {request.peer.uid} may not use this socket"
                 raise Forbidden(what, "only dockerd, running as root, may use it")
+            self._ctx.default_address.dockerd_pid = request.peer.pid
             ask = cnm.EmptyBody() if method.form is cnm.EmptyBody else decode(request.body, method.form)
             attempt = partial(reclaim_and_retry, self._ctx.endpoint_ctx, lambda: method.call(self._ctx, ask))
             answer = await self._ctx.cluster.peers.retry_if_behind(attempt)

@@ -41,8 +41,9 @@ async def publish_container_ports(ctx: DockerContext, ask: cnm.ExternalConnectiv
             cluster, {other: _restrict_to_family(ports, its), id_: _restrict_to_family(ports, mine)}
         )
         return cnm.EmptyBody()
-    fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
-    others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
+    default = "" if all(one.HostIP for one in bindings) else await ctx.default_address.get()
+    fixed = [_port(one, default).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
+    others = [_port(one, default) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
     served = ctx.endpoint_ctx.address_ctx.served
     await amend.replace_published_ports(
         cluster, served, id_, await publish.choose_host_ports(cluster, served, others, fixed)
@@ -85,7 +86,7 @@ def _restrict_to_family(ports: Iterable[PublishedPortRange], family: int) -> lis
     return [msgspec.structs.replace(one, family=family) for one in ports if family in one.families()]
 
 
-def _port(said: cnm.PortBinding) -> publish.DynamicPortRequest:
+def _port(said: cnm.PortBinding, default_address: str) -> publish.DynamicPortRequest:
     """Parse one -p (--publish) option. Raises BadRequest."""
     protocol = publish.PROTOCOL_NAMES.get(said.Proto)
     if protocol is None:
@@ -94,6 +95,7 @@ def _port(said: cnm.PortBinding) -> publish.DynamicPortRequest:
     if said.HostPort:
         first = said.HostPort
         last = max(said.HostPort, said.HostPortEnd)
-    where = f"[{said.HostIP}]:" if ":" in said.HostIP else f"{said.HostIP}:" if said.HostIP else ""
+    address = said.HostIP or default_address
+    where = f"[{address}]:" if ":" in address else f"{address}:" if address else ""
     one = PublishedPortRange.parse(f"{where}{first}:{said.Port}/{protocol}")
     return publish.DynamicPortRequest(one, last, anywhere=not said.HostPort)

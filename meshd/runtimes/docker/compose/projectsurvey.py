@@ -69,6 +69,8 @@ class ComposeHost(msgspec.Struct, frozen=True):
     host's version reports neither, and does not keep calls away from second copies. ``last_services`` has
     the services that last ran on a host that could not be asked. ``revision`` is null if the host has no
     readable revision, or its version reports none. ``firewall`` is empty unless networks were requested.
+    ``bind_address`` is Docker's default address for published ports, or empty for all addresses. It is null
+    if it is unknown, or no networks were requested.
     """
 
     host: str
@@ -82,6 +84,7 @@ class ComposeHost(msgspec.Struct, frozen=True):
     last_services: list[str] = []
     revision: ComposeRevision | None = None
     firewall: list[ComposeFirewall] = []
+    bind_address: str | None = None
 
 
 class ComposeProject(msgspec.Struct, frozen=True):
@@ -179,6 +182,7 @@ async def describe_local_project(
         guards_data=True,
         revision=revision,
         firewall=await _blocking_firewalls(cluster) if question.networks else [],
+        bind_address=found.bind_address,
     )
 
 

@@ -7,5 +7,6 @@ helperlink.py. A helper of an earlier release may outlive an upgrade, so those m
 * Former addresses: starts.py finds the container for which dockerd requests an address.
 * DNS: intercept.py opens sockets inside a container, and sandboxes.py follows what Docker's resolver knows.
 * Crashes: exits.py sees containers end, and runs.py reads their state.
+* Published ports: bindaddress.py reads Docker's default address.
 * Compose projects: projects.py lists their containers and volumes.
 """

@@ -20,6 +20,7 @@
     joining JSON    describe the starting container that has an endpoint (joining.py)
     member JSON     name that container
     compose JSON    list a Compose project's containers and volumes (projects.py)
+    bind-address PID  give that dockerd's default address for published ports (bindaddress.py)
     ping            list the keys whose namespace Docker has dropped
 
 Docker 28 creates a container's namespace before it calls Join. Earlier versions create it afterwards, and
@@ -39,7 +40,7 @@ from meshd.core.plan.source_routing import Way
 from meshd.errors import KernelError
 from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.standby import StandbyDnsServer
-from meshd.runtimes.docker.helper import engine, helperlink, joining, projects, sandboxes, starts
+from meshd.runtimes.docker.helper import bindaddress, engine, helperlink, joining, projects, sandboxes, starts
 from meshd.runtimes.docker.helper.helperlink import Described, EngineState, HelperError, Reply, Request
 from meshd.runtimes.docker.helper.intercept import (
     DnsInterception,
@@ -145,6 +146,8 @@ class DnsHelper:
         if verb == "ports":
             key, protocol = msgspec.json.decode(request.subject, type=tuple[str, int])
             return [f"{address} {port}" for address, port in listening_addresses_in_namespace(key, protocol)]
+        if verb == "bind-address":
+            return [await trio.to_thread.run_sync(bindaddress.of_process, int(request.subject))]
         if verb in starts.VERBS:
             return await self._starts.answer(verb, request.subject)
         if verb in joining.VERBS:

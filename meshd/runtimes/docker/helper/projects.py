@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from meshd.core.state import compose
-from meshd.runtimes.docker.helper import engine
+from meshd.runtimes.docker.helper import bindaddress, engine
 from meshd.runtimes.docker.helper.folders import FolderDigest, describe_folders
 
 WORKING_DIR = "com.docker.compose.project.working_dir"
@@ -82,6 +82,7 @@ class ProjectInventory(msgspec.Struct, frozen=True):
     endpoints: dict[str, dict[str, str]] = {}  # by container id: the MAC for each of Docker's endpoint ids
     bridges: list[str] = []
     folders: dict[str, FolderDigest | None] = {}
+    bind_address: str | None = None  # see bindaddress.py; None if it is unknown, or no network was asked for
 
 
 class _ListedContainer(engine.ContainerSummary, frozen=True):
@@ -139,6 +140,8 @@ async def read_project_inventory(path: str, question: ProjectQuery) -> ProjectIn
     if question.networks:
         present = await engine.get(path, "/networks", list[_Network])
         found.bridges.extend(name for name in question.networks if _Network(name, "bridge") in present)
+        with contextlib.suppress(OSError):
+            found = msgspec.structs.replace(found, bind_address=await bindaddress.of_engine(path))
     found.folders.update(await describe_folders(question.folders))
     if question.compare:
         with trio.move_on_after(engine.ANSWER_S / 2):  # Docker does not describe a container that is stuck

@@ -1,6 +1,7 @@
 """A stand-in for dockerd that calls the plugin of a cluster in memory."""
 
 import json
+import os
 
 import trio.testing
 
@@ -15,7 +16,7 @@ from tests.support.lan import FakeLan
 from tests.support.world import World
 
 OWN = 64747
-ROOT = PeerCredentials(0, 0, 99)
+ROOT = PeerCredentials(0, 0, os.getpid())
 NET, NET2 = "a1b2c3d4e5f6" + "0" * 52, "b1b2c3d4e5f6" + "0" * 52
 EP, EP2, EP3 = "e" * 64, "f" * 64, "d" * 64
 GENERIC = "com.docker.network.generic"
