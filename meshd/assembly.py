@@ -87,9 +87,8 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     """Create the features of one daemon. A feature can only use objects that were created before it."""
     grant_requests = GrantRequests(cluster)
     cluster_lock = ClusterLock(cluster)
-    served = (
-        ServiceIndex()
-    )  # the services feature writes it; earlier features must respect its addresses and ports
+    # The services feature writes it; earlier features must respect its addresses and ports.
+    served = ServiceIndex(cluster.members[cluster.me].facts.name)
     events = EventsFeature(cluster)
     addresses = AddressesFeature(cluster, grant_requests, served)
     dns = DnsFeature(cluster)

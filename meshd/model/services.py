@@ -33,7 +33,8 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     # The labels that an endpoint must have to be a backend. If empty, the backends are the endpoints whose
     # name or alias is the service's name or, if ``label`` is set, whose containers declare the service.
     selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
-    # Host port and service port, as in "8080:80/tcp", or two ranges. An address or subnet may come first.
+    # Host port and service port, as in "8080:80/tcp", or two ranges. An address or subnet may come first,
+    # and the names of hosts last, as in "@host1,host2".
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
     check: Short = ""  # the health check, such as "tcp:80" (services/model/checkspec.py)
     affinity: bool = False  # connections from one client address all go to the same backend

@@ -1,7 +1,7 @@
 """Parses the ports of a service: ``--port 80:8000`` and ``--publish 192.0.2.0/24:8080-8089:80-89``. No I/O.
 
-Records store these values as text. Versions of meshd without addresses and ranges cannot parse either form
-and skip the whole value, so they leave the port closed instead of opening it on every address.
+Records store these values as text. Versions of meshd without addresses, ranges or hosts (``8080:80@a,b``)
+cannot parse these forms and skip the whole value, so they leave the port closed instead of open everywhere.
 """
 
 import functools
@@ -20,14 +20,16 @@ PORT_HIGHEST = 65_535
 PROTOCOLS = {"tcp": 6, "udp": 17}
 FORMS = {
     "port": "PORT[:BACKEND_PORT][/udp], such as 80:8000, 53/udp or 10000-10099/udp",
-    "publish": "[ADDRESS:]HOST_PORT[:PORT][/udp], such as 8080:80, 10.0.0.0/24:5432:5432 or [fd00::1]:80:80",
+    "publish": "[ADDRESS:]HOST_PORT[:PORT][/udp][@HOST,...], such as 8080:80, 10.0.0.0/24:5432:5432, "
+    "[fd00::1]:80:80 or 80:80@host1,host2",
 }
 
 Subnet = IPv4Network | IPv6Network
 
 _WHERE = r"\[[0-9A-Fa-f:.]+(?:/[0-9]{1,3}\]|\](?:/[0-9]{1,3})?)|[0-9]+\.[0-9.]+(?:/[0-9]{1,2})?"
 _PORTS = r"([0-9]{1,5})(?:-([0-9]{1,5}))?"
-_SYNTAX = re.compile(rf"(?:({_WHERE}):)?{_PORTS}(?::{_PORTS})?(?:/([A-Za-z]+))?")
+_HOSTS = r"[\w.-]+(?:,[\w.-]+)*"
+_SYNTAX = re.compile(rf"(?:({_WHERE}):)?{_PORTS}(?::{_PORTS})?(?:/([A-Za-z]+))?(?:@({_HOSTS}))?")
 
 
 class PortRangeMapping(NamedTuple):
@@ -38,10 +40,12 @@ class PortRangeMapping(NamedTuple):
     protocol: str  # "tcp" or "udp"
     size: int = 1  # the number of ports
     where: Subnet | None = None  # a published port is open only on the hosts' addresses in this subnet
+    hosts: tuple[str, ...] = ()  # the sorted names of the hosts on which it is open; empty for all hosts
 
     def __str__(self) -> str:
         ports = f"{self._format_range(self.port)}:{self._format_range(self.target)}"
-        return f"{self._prefix()}{ports}/{self.protocol}"
+        hosts = f"@{','.join(self.hosts)}" if self.hosts else ""
+        return f"{self._prefix()}{ports}/{self.protocol}{hosts}"
 
     def called(self) -> str:
         """Describe what clients call, as in "8080/tcp" or "192.0.2.1:8080-8089/tcp"."""
@@ -54,8 +58,8 @@ class PortRangeMapping(NamedTuple):
 
     @property
     def is_plain_single_port(self) -> bool:
-        """Whether this is a single port without an address, which every version of meshd understands."""
-        return self.size == 1 and self.where is None
+        """Whether this is a single port without an address or hosts, which every version understands."""
+        return self.size == 1 and self.where is None and not self.hosts
 
     def target_port_of(self, port: int) -> int:
         """Return the port that one of ``ports`` leads to."""
@@ -64,6 +68,10 @@ class PortRangeMapping(NamedTuple):
     def has_family(self, version: int) -> bool:
         """Return whether the ports are open on any address of an IP version."""
         return self.where is None or self.where.version == version
+
+    def has_host(self, name: str) -> bool:
+        """Return whether the ports are open on the host of this name."""
+        return not self.hosts or name in self.hosts
 
     def has_address(self, ip: bytes) -> bool:
         """Return whether the ports are open on a packed address, provided that a host has it."""
@@ -80,23 +88,27 @@ class PortRangeMapping(NamedTuple):
         return bytes(length), b"\xff" * length
 
     def shared(self, other: "PortRangeMapping") -> range:
-        """Return the ports that both ranges need on the same address."""
+        """Return the ports that both ranges need on the same address of the same host."""
         apart = self.where is not None and other.where is not None and not self.where.overlaps(other.where)
+        apart |= bool(self.hosts) and not any(map(other.has_host, self.hosts))
         if apart or self.protocol != other.protocol:
             return range(0)
         return range(max(self.port, other.port), min(self.ports.stop, other.ports.stop))
 
     def common(self, other: "PortRangeMapping") -> "PortRangeMapping | None":
-        """Return the ports and addresses that both ranges lead to the same targets, if there are any."""
+        """Return the ports, addresses and hosts that both ranges lead to the same targets, if any."""
         shared = self.shared(other)
         if not shared or self.target_port_of(shared[0]) != other.target_port_of(shared[0]):
             return None
         where = other.where if self.covers_addresses_of(other) else self.where
-        return PortRangeMapping(shared[0], self.target_port_of(shared[0]), self.protocol, len(shared), where)
+        hosts = tuple(filter(other.has_host, self.hosts)) or other.hosts
+        target = self.target_port_of(shared[0])
+        return PortRangeMapping(shared[0], target, self.protocol, len(shared), where, hosts)
 
     def covers(self, other: "PortRangeMapping") -> bool:
-        """Return whether this range has all ports and addresses of ``other``."""
-        return len(self.shared(other)) == other.size and self.covers_addresses_of(other)
+        """Return whether this range has all ports, addresses and hosts of ``other``."""
+        has_hosts = all(map(self.has_host, other.hosts)) if other.hosts else not self.hosts
+        return has_hosts and len(self.shared(other)) == other.size and self.covers_addresses_of(other)
 
     def covers_addresses_of(self, other: "PortRangeMapping") -> bool:
         """Return whether this range is open on every address on which ``other`` is."""
@@ -137,7 +149,7 @@ class PortRangeMapping(NamedTuple):
 def parse(option: str, text: str) -> PortRangeMapping:
     """Parse a value of the option "port" or "publish". Raises BadRequest."""
     match = _SYNTAX.fullmatch(text)
-    if match is None or (match[1] and option != "publish"):
+    if match is None or ((match[1] or match[7]) and option != "publish"):
         hint = portadvice.port_syntax_hint(text) or f"write it as {FORMS[option]}"
         raise BadRequest(f"{option}: {text[:80]!r} is not a valid port", hint)
     what = f"{option}: {text[:80]!r}"
@@ -148,9 +160,9 @@ def parse(option: str, text: str) -> PortRangeMapping:
     targets = _parse_port_range(what, match[4], match[5]) if match[4] else ports
     if len(ports) != len(targets):
         raise BadRequest(f"{what}: the two ranges differ in length", "map each port to a port of its own")
-    return PortRangeMapping(
-        ports[0], targets[0], protocol, len(ports), _parse_subnet(what, match[1]) if match[1] else None
-    )
+    where = _parse_subnet(what, match[1]) if match[1] else None
+    hosts = tuple(sorted({*match[7].split(",")})) if match[7] else ()
+    return PortRangeMapping(ports[0], targets[0], protocol, len(ports), where, hosts)
 
 
 @functools.lru_cache(1024)

@@ -31,18 +31,11 @@ class PublishedPortClaim(NamedTuple):
     ports: PortRangeMapping
 
 
-def published_port_claims(id_: bytes, service: Service | None) -> list[PublishedPortClaim]:
-    """Return a service's published ports and port ranges."""
-    return [
-        PublishedPortClaim(id_, each)
-        for each in dict.fromkeys(portranges.parse_skipping_unknown(service.published) if service else ())
-    ]
-
-
 class ServiceIndex:
     """A lookup table of services, for planning the kernel state and finding published port conflicts."""
 
-    def __init__(self) -> None:
+    def __init__(self, host_name: str = "") -> None:
+        self._host_name = host_name
         self.services: dict[bytes, Service] = {}
         self.networks: dict[NetworkId, bool] = {}
         """The networks that have services. The value is true if one of those services is published."""
@@ -51,14 +44,19 @@ class ServiceIndex:
         self._claims: PortIndex[PublishedPortClaim] = PortIndex()
         self._counts: Counter[tuple[NetworkId, bool]] = Counter()
 
+    def claims(self, id_: bytes, service: Service | None) -> list[PublishedPortClaim]:
+        """Return the ports and port ranges that a service publishes on this host."""
+        published = dict.fromkeys(portranges.parse_skipping_unknown(service.published) if service else ())
+        return [PublishedPortClaim(id_, each) for each in published if each.has_host(self._host_name)]
+
     def put(self, id_: bytes, service: Service | None) -> None:
         """Add or update a service, or remove it if ``service`` is None."""
         before = self.services.pop(id_, None)
         if service is not None:
             self.services[id_] = service
-        for claim in published_port_claims(id_, before):
+        for claim in self.claims(id_, before):
             self._claims.remove(claim, claim.ports.on_all_addresses())
-        for claim in published_port_claims(id_, service):
+        for claim in self.claims(id_, service):
             self._claims.add(claim, claim.ports.on_all_addresses())
         for each, change in ((before, -1), (service, 1)):
             if each is not None:

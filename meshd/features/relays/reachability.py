@@ -12,7 +12,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.node import RouteChanged
 from meshd.core.node.routes import CAPABILITY
-from meshd.core.plan.service_devices import ServiceIndex, published_port_claims
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.networks.encrypted import is_encrypted, update_command
 from meshd.core.swim.members import State
 from meshd.model import HostId, Kind, LanClaims, Network, NetworkId, text_first, text_id, text_ip
@@ -82,10 +82,10 @@ class PeerPathAlarms:
         own = cluster.store.get(Kind.LAN_CLAIMS, cluster.me)
         lan_claims = own.body.claims if own and isinstance(own.body, LanClaims) else ()
         can_hold = {text_ip(each.ip) for each in lan_claims if each.mac}
-        # A service is published on every host, but its clients do not enter through another site's home.
+        # A service's clients do not enter through another site's home.
         at_home = members_called_through_nat(cluster)
         for id_, service in self._served.services.items():
-            has_port = not self._served.absent.issuperset(published_port_claims(id_, service))
+            has_port = not self._served.absent.issuperset(self._served.claims(id_, service))
             if (has_port and not at_home) or can_hold.intersection(service.lan_addresses):
                 yield service.network
 

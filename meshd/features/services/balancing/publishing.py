@@ -11,7 +11,7 @@ from meshd.core.plan import portranges
 from meshd.core.plan.elements import Elements, set_name_for_ip
 from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex, published_port_claims
+from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex
 from meshd.features.services.balancing import elements, pools
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import Backend, ServiceId
@@ -44,15 +44,15 @@ class PublishedPorts:
 
     def replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> set[ServiceId]:
         """Handle a changed record, which ``served`` already has. Return the other affected services."""
-        old = {claim: self.closed.pop(claim) for claim in published_port_claims(id_, before)}
-        for claim in published_port_claims(id_, service):
+        old = {claim: self.closed.pop(claim) for claim in self._served.claims(id_, before)}
+        for claim in self._served.claims(id_, service):
             if claim in old:
                 self.closed[claim] = old[claim]
             else:
                 self.closed[claim] = _ports_to_check(claim.ports, old) if self.checks_first else None
         rivals = (
             rival
-            for claim in (*old, *published_port_claims(id_, service))
+            for claim in (*old, *self._served.claims(id_, service))
             for rival in self._served.conflicting_claims(claim)
         )
         return self._recompute_open_ports({id_, *(rival.service for rival in rivals)}) - {id_}
@@ -127,7 +127,7 @@ class PublishedPorts:
         return ids
 
     def _forwarded_port_ranges(self, id_: ServiceId, service: Service) -> Iterable[PortRangeMapping]:
-        for claim in published_port_claims(id_, service):
+        for claim in self._served.claims(id_, service):
             lost = {
                 port
                 for each in self.older_conflicting_claims(claim)

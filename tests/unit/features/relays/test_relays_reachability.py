@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from meshd.core.node import RouteChanged
 from meshd.core.node.routes import PeerReachability
-from meshd.core.plan.service_devices import ServiceIndex, published_port_claims
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.plan.topology import NatTopology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -105,7 +105,7 @@ def test_a_forgotten_host_is_not_reported_as_one_without_a_path(home):
 def publish(home, network, ports, **more):
     service = Service(network.id, "media", 9, (), home.server.me, published=(ports,), **more)
     home.served.put(b"media", service)
-    return published_port_claims(b"media", service)
+    return ServiceIndex().claims(b"media", service)
 
 
 @pytest.mark.parametrize("part", ["none", "has the address", "can hold the LAN address"])
