@@ -257,7 +257,7 @@ def reserve_ports(
         for service, ports in served.clashing(one):
             port = f"{ports.clash(one)}/{ports.protocol}"
             name = served.services[service].name
-            where = "all hosts" if ports.where is None else ports.called()
+            where = ports.called() if ports.where else ", ".join(ports.hosts) or "all hosts"
             what = f"port {port} is published on {where} by service {name}"
             raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")
         for id_, other in cluster.published.clashing(one):

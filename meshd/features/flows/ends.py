@@ -71,6 +71,7 @@ class Ends:
         self.network_names = {id_: tables.networks.display_name(id_) or "" for id_ in self.networks}
         self.hosts = dict(tables.hosts)
         self._host_names = {id_: tables.host_name(id_) for id_ in (self.me, *self.hosts)}
+        self._bare_names = {id_: tables.bare_name(id_) for id_ in self._host_names}
         self._services = dict(services)
         self._backends = services.backend_ids()
         self._holders: dict[tuple[NetworkId | None, bytes], bytes] = {}  # the id of an endpoint or a service
@@ -165,7 +166,8 @@ class Ends:
                     return self.of(id_), each.inner + port - each.first
         for id_, service in self._services.items() if host or ip in self._lan_addresses else ():
             for ports in portranges.parse_skipping_unknown(service.published):
-                if ports.protocol == protocol and port in ports.ports and ports.has_address(ip):
+                is_open = ports.has_address(ip) and ports.has_host(self._bare_names.get(host, ""))
+                if is_open and ports.protocol == protocol and port in ports.ports:
                     return self.of(id_), ports.target_port_of(port)
         return None
 

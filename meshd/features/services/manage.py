@@ -10,9 +10,10 @@ import msgspec
 from meshd.core.plan import portranges
 from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.capabilities import describe_member
 from meshd.core.state.networks.request import ID
 from meshd.core.state.store import Change
-from meshd.errors import BadRequest, Conflict, NotFound
+from meshd.errors import BadRequest, Conflict, NotFound, OldVersion
 from meshd.features.addresses import obtain, space
 from meshd.features.networks import encryption, networks, peer_waits
 from meshd.features.services.context import ServiceContext
@@ -320,8 +321,12 @@ async def check_host_ports_free(
 def newly_published_ports(
     ctx: ServiceContext, settings: Settings, had: Collection[PortRangeMapping]
 ) -> list[PortRangeMapping]:
-    """Return the published ports that ``had`` lacks. Raises Conflict if another service has one."""
-    wanted = (each for each in portranges.parse_skipping_unknown(settings.published) if each not in had)
+    """Return the published ports that ``had`` lacks.
+
+    Raises Conflict if another service has one, and NotFound or OldVersion if a named host cannot open one.
+    """
+    wanted = [each for each in portranges.parse_skipping_unknown(settings.published) if each not in had]
+    _check_named_hosts(ctx.cluster, wanted, had)
     added = [each for each in wanted if not any(old.covers(each) for old in had)]
     for other in ctx.service_table.values() if added else ():
         for theirs, own in itertools.product(portranges.parse_skipping_unknown(other.published), added):
@@ -334,6 +339,24 @@ def newly_published_ports(
                     "choose another host port, or publish each service on an address of its own",
                 )
     return added
+
+
+def _check_named_hosts(
+    tables: Tables, wanted: list[PortRangeMapping], had: Collection[PortRangeMapping]
+) -> None:
+    """Only the hosts that a port names must be upgraded: an earlier version leaves the port closed."""
+    names = {name for each in wanted for name in each.hosts}
+    members = [tables.members[id_] for id_ in tables.remaining()] if names else []
+    if unknown := names.difference((each.facts.name for each in members), *(each.hosts for each in had)):
+        what = f"publish: no host is named {min(unknown)}; nothing was changed"
+        raise NotFound(what, "meshctl members lists the hosts")
+    for each in members:
+        if each.facts.name in names and "port-hosts" not in each.facts.features:
+            raise OldVersion(
+                f"cannot publish a port on chosen hosts: {describe_member(each)} runs an earlier version of "
+                "meshd; nothing was changed",
+                "upgrade meshd there",
+            )
 
 
 async def _allocate_and_write(

@@ -142,6 +142,8 @@ def _find_port_target(trace: ResolvedTrace, host: HostId) -> tuple[PublishedPort
         name = f"service {service.name}"
         has_family = any(len(each) == len(ip.packed) for each in service.ips)
         for public in portranges.parse_skipping_unknown(service.published):
+            if not public.has_host(cluster.bare_name(host)):
+                continue
             listed.append(f"{public} by {name}")
             for ports in portranges.map_to_backend_ports(
                 public, portranges.parse_skipping_unknown(service.ports)

@@ -1,6 +1,6 @@
 """Follows a container's call to a host's address or a LAN address to the published port behind it."""
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from meshd.core.plan import portranges, publish
@@ -87,14 +87,15 @@ def may_meet_policy(ctx: PolicyContext, ip: bytes, ports: ProtocolPortRange) -> 
 
 
 def _published_ports(
-    ctx: PolicyContext, hosts: Container[HostId], ip: bytes
+    ctx: PolicyContext, hosts: Collection[HostId], ip: bytes
 ) -> Iterator[tuple[Service | Endpoint, PortRangeMapping]]:
     """Yield the ports that are published on an address of these hosts."""
+    names = [*map(ctx.cluster.bare_name, hosts)]
     for service in [*ctx.service_table.values()]:
         yield from (
             (service, each)
             for each in portranges.parse_skipping_unknown(service.published)
-            if each.has_address(ip)
+            if each.has_address(ip) and any(map(each.has_host, names))
         )
     for endpoint in [each for each in ctx.cluster.endpoints.values() if each.host in hosts]:
         for one in publish.parse_skipping_unknown(endpoint.published):

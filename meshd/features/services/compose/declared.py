@@ -5,10 +5,12 @@ a problem. Only the hosts that run one of the containers write the service's rec
 
 A service follows the label only while all of its containers agree. Otherwise the old and the new containers
 of a rolling update would overwrite each other's settings. Containers on failed hosts count too: they may
-still be running, and the two sides of a partition must not decide differently.
+still be running, and the two sides of a partition must not decide differently. Labels that differ only
+in the hosts that their ports name count as agreeing.
 """
 
-from collections.abc import Iterable, Sequence
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
 
 import trio
 
@@ -108,15 +110,16 @@ class DeclaredServices:
         """Apply one service's labels if this host may. Return the reason why they are not in effect."""
         newest = declarers[-1]
         where = f"the label {LABEL} of container {newest.name}"
-        by_label = {each.declares or "": each for each in declarers}
         try:
+            merged = labelspec.with_merged_hosts({each.declares or "" for each in declarers})
+            by_label = {merged[each.declares or ""]: each for each in declarers}
             wanted = {text: labelspec.parse(text, "").settings for text in by_label}
         except BadRequest:
             return None  # a later version of meshd wrote the label, and its host applies it
         if self._any_local(declarers):
             failure = f"cannot {'update' if id_ in self._table else 'create'} service {declared_name(newest)}"
             try:
-                await self._create_or_update_service(id_, declarers, wanted)
+                await self._create_or_update_service(id_, declarers, wanted, merged[newest.declares or ""])
             except OldVersion as error:
                 return NOT_APPLIED(f"{where} {error.cause}", error.hint)
             except MeshdError as error:
@@ -165,7 +168,7 @@ class DeclaredServices:
         return any(each.host == self._cluster.me for each in endpoints)
 
     async def _create_or_update_service(
-        self, id_: ServiceId, declarers: Sequence[Endpoint], wanted: dict[str, Settings]
+        self, id_: ServiceId, declarers: Sequence[Endpoint], wanted: dict[str, Settings], newest_label: str
     ) -> None:
         """Create, adopt or update a service, given the settings of each of its labels. Raises MeshdError."""
         newest = declarers[-1]
@@ -173,7 +176,7 @@ class DeclaredServices:
         name = declared_name(newest)
         owner = compose_service_of(newest)
         # If the labels disagree, a missing service gets the newest, but opens only what all of them open.
-        settings = _with_common_ports(wanted[newest.declares or ""], *wanted.values())
+        settings = _with_common_ports(wanted[newest_label], *wanted.values())
         source = SettingsSource(labelspec.format_label(name, settings), owner)
         service = self._table.get(id_)
         if service is None:
@@ -251,10 +254,20 @@ class DeclaredServices:
 
 def _with_common_ports(settings: Settings, *others: Settings) -> Settings:
     """Return ``settings`` with only the published ports, host names and LAN addresses of all ``others``."""
-    published = tuple(each for each in settings.published if all(each in one.published for one in others))
+    published = settings.published
+    for one in others:
+        published = tuple(_common_ports(published, one.published))
     addresses = (each for each in settings.lan_addresses if all(each in one.lan_addresses for one in others))
     return settings._replace(
         published=published,
         lan_addresses=lanspec.addresses_with_open_ports(addresses, published),
         https=tuple(each for each in settings.https if all(each in one.https for one in others)),
     )
+
+
+def _common_ports(published: tuple[str, ...], others: tuple[str, ...]) -> Iterator[str]:
+    """Yield the ports that both lists have. If only their hosts differ, the common hosts keep the port."""
+    yield from (each for each in published if each in others)
+    for own, other in itertools.product(*map(portranges.parse_skipping_unknown, (published, others))):
+        if own != other and own._replace(hosts=other.hosts) == other and (both := own.common(other)):
+            yield str(both)

@@ -1,6 +1,8 @@
 """Parses and writes the container label that declares a service, as in "web 80:8000 affinity". No I/O."""
 
 import re
+from collections import defaultdict
+from collections.abc import Collection
 from typing import NamedTuple
 
 from meshd.core.plan import portadvice
@@ -11,14 +13,15 @@ from meshd.model import Service
 
 LABEL = "meshd.service"
 FORM = (
-    "[NAME] PORT[:BACKEND_PORT]... [publish=[ADDRESS:]HOST_PORT:PORT] [https=HOST_NAME] [check=CHECK] "
-    "[check-host|timeout|interval|failures|successes=VALUE] [affinity] [spread] [lan-address=ADDRESS] "
-    "[network=NETWORK]"
+    "[NAME] PORT[:BACKEND_PORT]... [publish=[ADDRESS:]HOST_PORT:PORT[@HOST,...]] [https=HOST_NAME] "
+    "[check=CHECK] [check-host|timeout|interval|failures|successes=VALUE] [affinity] [spread] "
+    "[lan-address=ADDRESS] [network=NETWORK]"
 )
 REPEATABLE = ("publish", "https", "lan-address")
 UNUSABLE = "?"  # the ``Endpoint.declares`` of a container whose label is invalid or not yet applied
 
 _PORT = re.compile(r"[0-9]+(-[0-9]+)?([:/].*)?")
+_PORT_WITH_HOSTS = re.compile(r"( publish=[^ @]+)@([^ ]+)")
 _NAME_OR_RANGE = re.compile(r"([0-9]{1,63})-([0-9]{1,63})")
 _PROTOCOLS = ("tcp", "udp", "sctp")
 _KEYWORDS = (*_PROTOCOLS, "port", "ports", "expose", "publish", "spread")
@@ -127,6 +130,23 @@ def format_label(name: str, settings: Settings) -> str:
     words += (f"lan-address={each}" for each in settings.lan_addresses)
     words += checkspec.to_label(settings.check)
     return " ".join(words + ["affinity"] * settings.affinity + ["spread"] * settings.spread)
+
+
+def with_merged_hosts(labels: Collection[str]) -> dict[str, str]:
+    """Map each label, in its normal form, to one whose ports are open on the hosts that any label names.
+
+    So a new replica's host opens the ports at once, even if an outdated replica is on a failed host.
+    Raises BadRequest.
+    """
+    hosts = defaultdict[str, set[str]](set)
+    for label in labels:
+        for port, names in _PORT_WITH_HOSTS.findall(label):
+            hosts[port].update(names.split(","))
+    merged = {}
+    for label in labels:
+        text = _PORT_WITH_HOSTS.sub(lambda found: f"{found[1]}@{','.join(sorted(hosts[found[1]]))}", label)
+        merged[label] = label if text == label else format_label(*parse(text, "")[:2])
+    return merged
 
 
 def label_for_service(service: Service) -> str:

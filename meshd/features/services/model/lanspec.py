@@ -44,11 +44,17 @@ def addresses_with_open_ports(texts: Iterable[str], published: tuple[str, ...]) 
 def require_published_port(
     texts: tuple[str, ...], ports: tuple[str, ...], published: tuple[str, ...]
 ) -> None:
-    """Raise BadRequest if no published port is open on one of the addresses."""
+    """Raise BadRequest if no published port is open on one of the addresses, or only some hosts open it."""
     for text in texts:
+        where = f"[{text}]" if ":" in text else text
+        for each in portranges.parse_skipping_unknown(published):
+            if each.hosts and each.has_address(ip_address(text).packed):
+                raise BadRequest(
+                    f"lan-address: any host may hold {text}, but {each} is open only on some",
+                    f"publish the port on all hosts, or only on that address, with {where}: in front",
+                )
         if not addresses_with_open_ports([text], published):
             own = portranges.parse_skipping_unknown(ports)[0]
-            where = f"[{text}]" if ":" in text else text
             raise BadRequest(
                 f"lan-address: the service publishes no port on {text}, so nothing would answer there",
                 f"publish one, such as --publish {where}:{own._replace(target=own.port)}, "

@@ -28,7 +28,8 @@ _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 _DNS_LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _HOST_NAME = re.compile(rf"(?=.{{1,253}}\Z){_DNS_LABEL}(\.{_DNS_LABEL})*")
 
-Text = Annotated[str, msgspec.Meta(max_length=255)]
+TEXT_MAX_CHARS = 255  # the most that fits into a field of a record
+Text = Annotated[str, msgspec.Meta(max_length=TEXT_MAX_CHARS)]
 
 
 class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -40,7 +41,7 @@ class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # The KEY=VALUE labels that backends must have. If there are none, the backends are the endpoints that
     # have the service's name as their name or alias.
     selector: tuple[Text, ...] = ()
-    published: tuple[Text, ...] = ()  # [ADDRESS:]HOST_PORT[:PORT][/udp]; ADDRESS may be a subnet
+    published: tuple[Text, ...] = ()  # [ADDRESS:]HOST_PORT[:PORT][/udp][@HOST,...]; ADDRESS may be a subnet
     # "tcp[:PORT]" or "http[s][:PORT]:/PATH" and any settings, as in "http:/up timeout=5s"; "" for none.
     check: Text = ""
     affinity: bool = False
@@ -240,6 +241,10 @@ def _parse_ports(option: str, texts: tuple[str, ...]) -> list[PortRangeMapping]:
         hint = "a range such as 10000-10099 counts as one"
         raise BadRequest(f"{option}: {len(texts)} ports were given; the limit is {PORTS_MAX}", hint)
     found = [*dict.fromkeys(portranges.parse(option, text) for text in texts)]
+    if any(len(str(each)) > TEXT_MAX_CHARS for each in found):
+        raise BadRequest(
+            f"{option}: a port with its hosts exceeds {TEXT_MAX_CHARS} characters", "name fewer hosts"
+        )
     for other, one in itertools.combinations(found, 2):
         if shared := one.shared(other):
             raise BadRequest(f"{option}: port {shared[0]}/{one.protocol} is given twice: {other} and {one}")

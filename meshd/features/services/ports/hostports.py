@@ -32,7 +32,7 @@ class FreePortsQuery(msgspec.Struct, frozen=True):
 
     ports: list[HostPort]  # single ports on every address
     families: list[int]  # the IP versions to publish in: 4, 6 or both
-    ranges: tuple[str, ...] = ()  # port ranges, and ports on an address, as records store them
+    ranges: tuple[str, ...] = ()  # port ranges, and ports on an address or some hosts, as records store them
 
 
 class TakenPort(msgspec.Struct, frozen=True):
@@ -40,7 +40,9 @@ class TakenPort(msgspec.Struct, frozen=True):
 
     port: HostPort
     holder: str  # what uses the port, such as "a socket of uid 0", for messages
-    absent: str = ""  # instead of a holder: the asked range, if the host has none of its addresses
+    absent: str = (
+        ""  # instead of a holder: the asked range, if the host has none of its addresses, or is not named
+    )
 
 
 QUERY = Query("service-ports", FreePortsQuery, list[TakenPort])
@@ -119,9 +121,10 @@ async def local_ports_in_use(cluster: Cluster, question: FreePortsQuery) -> list
         PortRangeMapping(port, port, protocol) for port, protocol in question.ports if protocol in PROTOCOLS
     )
     for each in (*singles, *portranges.parse_skipping_unknown(question.ranges)):
-        if holders := users.holders(each, question.families):
+        is_here = each.has_host(cluster.bare_name(cluster.me))
+        if is_here and (holders := users.holders(each, question.families)):
             found.append(TakenPort((min(holders), each.protocol), holders[min(holders)]))
-        elif not users.has_address(each):
+        elif not (is_here and users.has_address(each)):
             found.append(TakenPort((each.port, each.protocol), "", absent=str(each)))
     return found
 
@@ -156,7 +159,8 @@ async def check_ports_free(
     question = FreePortsQuery(
         singles, families, tuple(str(each) for each in wanted if not each.is_plain_single_port)
     )
-    answers, errors = await queries.query_live_hosts(cluster, hosts, QUERY, question)
+    asked = [host for host in hosts if any(each.has_host(cluster.bare_name(host)) for each in wanted)]
+    answers, errors = await queries.query_live_hosts(cluster, asked, QUERY, question)
     conflicts = sorted(
         f"port {each.port[0]}/{each.port[1]} is taken on {cluster.host_name(host)} by {each.holder}"
         for host, taken in answers.items()

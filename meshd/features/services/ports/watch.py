@@ -133,7 +133,7 @@ class PortFirewallWatch:
             yield from _endpoint_flows(endpoint)
         cluster = self._cluster
         for id_, service in self._services.items():
-            yield from _service_flows(service, TrafficKind.PUBLISHED)
+            yield from _service_flows(service, TrafficKind.PUBLISHED, cluster.bare_name(cluster.me))
             if not cluster.endpoints.at(service.network, cluster.me):
                 continue
             yield from _service_flows(service, TrafficKind.CALLED)
@@ -162,12 +162,13 @@ def _endpoint_flows(endpoint: Endpoint) -> Iterator[RequiredFlow]:
             )
 
 
-def _service_flows(service: Service, way: TrafficKind) -> Iterator[RequiredFlow]:
+def _service_flows(service: Service, way: TrafficKind, host_name: str = "") -> Iterator[RequiredFlow]:
     """Yield the flows of a service's own ports for Way.CALLED, and otherwise those of its published ports."""
     owner = f"service {service.name}"
     bridge = names.bridge(service.network)
     own, published = map(portranges.parse_skipping_unknown, (service.ports, service.published))
-    to_backends = (part for each in published for part in portranges.map_to_backend_ports(each, own))
+    here = (each for each in published if way is not TrafficKind.PUBLISHED or each.has_host(host_name))
+    to_backends = (part for each in here for part in portranges.map_to_backend_ports(each, own))
     for each in own if way is TrafficKind.CALLED else to_backends:
         for version in filter(each.has_family, map(ip_version_of, service.ips)):
             yield RequiredFlow(

@@ -226,3 +226,11 @@ async def test_a_narrow_path_to_one_backend_does_not_hide_the_fault_of_another(r
     replicated.answers[narrow, LOOK] = HostEvidence(answer="answered", carried=1400)
     replicated.answers[closed, LOOK] = HostEvidence(answer="refused")
     assert "forwards port 80 to port 80, but" in (await replicated.trace("shop", 80, REFUSED)).verdict
+
+
+@pytest.mark.parametrize(("host", "is_published"), [("host1", False), ("host2", True)])
+async def test_a_services_port_counts_only_on_the_hosts_that_it_names(site, host, is_published):
+    request = ServiceRequest("blue", "shop", ("80",), published=(f"7000:80@{host}",))
+    await manage.create(site.one.features.services.ctx, request)
+    verdict = (await traced(site, 7000, REFUSED, Seen(FORWARDED))).verdict
+    assert ("no endpoint or service publishes" not in verdict) == is_published

@@ -3,17 +3,20 @@
 from ipaddress import ip_address
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.core.plan import portranges
 from meshd.core.plan.changes.stale_flows import ConntrackEntry
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.errors import BadRequest, Conflict
+from meshd.errors import BadRequest, Conflict, MeshdError, OldVersion
+from meshd.features.flows.ends import Ends
 from meshd.features.networks import networks
 from meshd.features.services import manage
 from meshd.features.services.balancing import flows, pins, poolrules
 from meshd.features.services.balancing.pools import AffinityBackends
 from meshd.features.services.model import labelspec, spec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
+from meshd.model import Rank
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.attaching import ask
 from tests.support.world import World, attach
@@ -242,3 +245,61 @@ def test_hosts_settle_on_the_displaced_pin_that_was_used_last(own, theirs, adopt
         )
         is adopted
     )
+
+
+async def test_a_port_that_names_hosts_is_open_and_checked_only_there(world):
+    one, two = world.hosts
+    listen(two, None, 8080)
+    web = await create(one, "8080:80@host1")
+    assert (await forwarded(one, web.id), await forwarded(two, web.id)) == (["8080:80/tcp@host1"], [])
+    assert not web.warnings
+    with pytest.raises(Conflict, match="port 8080/tcp is taken on host2"):
+        await manage.update(
+            one.features.services.ctx, "web", ServiceUpdate(published=("8080:80@host2,host1",))
+        )
+
+
+async def test_other_hosts_can_use_the_port_of_a_service_that_names_hosts(world):
+    one, two = world.hosts
+    await create(one, "8080:80@host1", "8081:80@host1")
+    with pytest.raises(Conflict, match="published by service blue/web"):
+        await create(two, "8080:80", name="blog")
+    blog = await create(two, "8080:80@host2", name="blog")
+    assert await forwarded(two, blog.id) == ["8080:80/tcp@host2"]
+    await attach(two, ask("blue", published=("8081:80",)))
+    with pytest.raises(Conflict, match="published on host1 by service web"):
+        await attach(one, ask("blue", published=("8081:80",)))
+
+
+async def test_only_the_hosts_that_a_port_names_must_be_upgraded(world):
+    one, two = world.hosts
+    facts = one.members[two.me].facts
+    one.knows(two.me, Rank.ALIVE, replace(facts, features=tuple({*facts.features} - {"port-hosts"})))
+    with pytest.raises(OldVersion, match="host2 runs an earlier version"):
+        await create(one, "8080:80@host1,host2")
+    assert (await create(one, "8080:80@host1")).changed
+
+
+@pytest.mark.parametrize(
+    ("published", "settings", "error"),
+    [
+        ("80:80@host9", {}, "no host is named host9"),
+        ("80:80@", {}, "not a valid port"),
+        ("80:80@host1,", {}, "not a valid port"),
+        ("80@" + "h" * 250, {}, "exceeds 255 characters"),
+        ("80:80@host1", {"lan_addresses": ("192.0.2.50",)}, "any host may hold 192.0.2.50"),
+        ("80:80", {"ports": ("80@host1",)}, "not a valid port"),
+    ],
+)
+async def test_unusable_hosts_of_a_port_are_refused(world, published, settings, error):
+    with pytest.raises(MeshdError, match=error):
+        await create(world.hosts[0], published, **settings)
+
+
+async def test_flows_attribute_a_port_to_a_service_only_on_the_hosts_that_it_names(world):
+    one = world.hosts[0]
+    await create(one, "8080:80@host2")
+    ends = Ends(one, one.features.services.service_table, expand=False)
+    ends.index(())
+    found = [ends.published_port_target(one.hosts[each.me].vtep, "tcp", 8080) for each in world.hosts]
+    assert [each and each[0].party.name for each in found] == [None, "web"]

@@ -26,6 +26,7 @@ from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker.containers.describe import EndpointMetadataWriter
 from meshd.runtimes.docker.helper.engine import ContainerFacts
 from meshd.system.kernel.host.lanaddresses import Survey
+from meshd.system.kernel.host.sockets import Listener
 from tests.support.applying import apply, export
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -492,3 +493,27 @@ async def test_label_closes_its_dropped_port_but_opens_none_while_a_member_is_to
     await site.recreate(container, "80 publish=9090:80")
     assert site.service().published == ()
     assert any(text.endswith("before 0.2.1807; upgrade meshd there") for text in site.one.alarms.values())
+
+
+async def test_a_port_is_open_on_the_hosts_that_any_replicas_label_names(site):
+    old = await site.up(site.one, f"{PUBLIC}@host1")
+    await site.up(site.two, f"{PUBLIC}@host2,host3")
+    assert (site.service().published, site.alarm()) == (("8080:80/tcp@host1,host2,host3",), "")
+    await site.down(old)
+    assert site.service().published == ("8080:80/tcp@host2,host3",)
+
+
+async def test_a_port_stays_open_on_its_hosts_if_it_is_taken_on_a_new_one(site):
+    await site.up(site.one, f"{PUBLIC}@host1")
+    site.two.kernel.sockets.append(Listener(6, (4,), None, 8080, 0))
+    await site.up(site.two, f"{PUBLIC}@host1,host2")
+    assert site.service().published == ("8080:80/tcp@host1",)
+    assert "taken on host2" in site.alarm(host=site.two)
+
+
+async def test_export_and_apply_keep_the_hosts_of_a_port(site):
+    text = '[network.front.service.db]\nports = ["80"]\npublish = ["8080:80@host2,host1"]\n'
+    await apply(site.one, text)
+    assert "8080:80/tcp@host1,host2" in (await export(site.one)).toml
+    await apply(site.one, text.replace("host1", "host3"))
+    assert site.service("db").published == ("8080:80/tcp@host2,host3",)
