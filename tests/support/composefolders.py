@@ -3,10 +3,13 @@
 import itertools
 import json
 import shlex
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
+from tests.lab.labtools import released_package
 from tests.support import dockers, openssh
 
 UP = "meshctl compose up --timeout 90s"
@@ -61,6 +64,35 @@ def as_deploy(line):
 def at_once(folders, line):
     with ThreadPoolExecutor() as pool:
         return [*pool.map(lambda each: each(line), folders)]
+
+
+@contextmanager
+def replaced_meshctl(folder, command):
+    """Have a host run another command line as meshctl."""
+    program = "/usr/local/bin/meshctl"
+    folder(f"mv {program} {program}.new")
+    try:
+        write([folder], program, f'#!/bin/sh\n{command} "$@"')
+        folder(f"chmod +x {program}")
+        yield
+    finally:
+        folder(f"mv {program}.new {program}")
+
+
+@contextmanager
+def rolled_back(lab, folder, release):
+    """Have a host run a release's daemon and meshctl."""
+    with (
+        released_package(lab, release) as old,
+        replaced_meshctl(folder, f"PYTHONPATH={old.parent}/cli {sys.executable} -m meshctl"),
+    ):
+        try:
+            folder.host.stop()
+            folder.host.start(old)
+            yield
+        finally:
+            folder.host.stop()
+            folder.host.start()
 
 
 @pytest.fixture(scope="module")

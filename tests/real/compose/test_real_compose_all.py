@@ -11,7 +11,7 @@ import pytest
 from meshctl.lab.host import wait_for
 from tests.lab.labtools import released_package
 from tests.support import composefolders, dockers, openssh
-from tests.support.composefolders import as_deploy, place, write
+from tests.support.composefolders import as_deploy, place, replaced_meshctl, rolled_back, write
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("sshd")]
 lab = composefolders.lab
@@ -352,35 +352,6 @@ def test_a_key_that_one_hosts_older_compose_lacks_is_refused_before_any_change(f
             each(f"ln -sf {original} {plugin}")
 
 
-@contextmanager
-def replaced_meshctl(folder, command):
-    """Have a host run another command line as meshctl."""
-    program = "/usr/local/bin/meshctl"
-    folder(f"mv {program} {program}.new")
-    try:
-        write([folder], program, f'#!/bin/sh\n{command} "$@"')
-        folder(f"chmod +x {program}")
-        yield
-    finally:
-        folder(f"mv {program}.new {program}")
-
-
-@contextmanager
-def rolled_back(lab, folder, release):
-    """Have a host run a release's daemon and meshctl."""
-    with (
-        released_package(lab, release) as old,
-        replaced_meshctl(folder, f"PYTHONPATH={old.parent}/cli {sys.executable} -m meshctl"),
-    ):
-        try:
-            folder.host.stop()
-            folder.host.start(old)
-            yield
-        finally:
-            folder.host.stop()
-            folder.host.start()
-
-
 @pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987", "0.2.2161"])
 def test_a_member_with_an_earlier_release_is_refused_only_as_a_host_of_the_project(
     lab, first, folders, release
@@ -390,7 +361,8 @@ def test_a_member_with_an_earlier_release_is_refused_only_as_a_host_of_the_proje
         assert re.search("meshctl on host3 is (too old|incompatible)", first.refuses(UP))
         write_project(first, SHOP, api=["host1", "host2"])
         first(f"{UP} && VERSION=2 {UP} && meshctl compose ps")
-        assert folders[2]("busybox wget -qO- 192.0.2.3:8080") == "2"
+        assert folders[2]("busybox wget -qO- 192.0.2.2:8080") == "2"
+        assert "refused" in first.refuses("busybox wget -qO- 192.0.2.3:8080")
 
 
 def test_a_project_of_the_last_release_is_adopted_and_can_return_to_it(lab, first, folders):

@@ -101,7 +101,7 @@ def test_replicas_start_in_order_are_balanced_and_are_updated_at_once_without_lo
     first, second, third = folders
     write(folders, "compose.yaml", HEAD + SHOP)
     write(folders, ".env", "VERSION=1")
-    place(folders, api=["host2", "host3"], migrate=["host2", "host3"])
+    place(folders, 'balance.api = "publish-on=host1"', api=["host2", "host3"], migrate=["host2", "host3"])
     first("docker run -d --name other -p 8080:80 busybox sleep 999")
     assert "port 8080/tcp is taken on host1" in second.refuses(UP)
     first("docker rm -f other")

@@ -132,9 +132,11 @@ def update_with_a_sudo_password(shop: Shop) -> None:
 
 def move_web_under_sudo(shop: Shop) -> None:
     run(shop, "sed -i /^web/s/host2/host3/ placement.toml")
+    shop.entry_hosts = ("host1",)
     with shop.serving("Move web"):
         run(shop, f"sudo {UP}")
     assert ["shop-web" in host.sh("docker ps --all") for host in shop.hosts] == [True, False, True]
+    shop.entry_hosts = ("host1", "host3")
 
 
 def update_many_times(shop: Shop) -> None:

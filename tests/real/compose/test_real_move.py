@@ -86,8 +86,10 @@ def move_services(shop: Shop) -> None:
     with shop.serving("Move the database", downtime=True):
         manual.follow(with_data, shop.shell)
     assert "postgres" not in shop.hosts[0].sh("docker ps --all")
+    shop.entry_hosts = ("host1",)
     with shop.serving("Move web and api"):
         manual.follow(without_data, shop.shell)
+        shop.entry_hosts = ("host1", "host3")
     assert "shop-api" not in shop.hosts[1].sh("docker ps --all")
     assert "shop-api:2" in shop.hosts[2].sh("docker ps")
 
@@ -137,6 +139,7 @@ def restore_after_the_death_of_the_databases_host(shop: Shop) -> None:
     third.clear_network()
     manual.follow(restore, shop.shell)
     shop.database_host = "host2"
+    shop.entry_hosts = ("host1", "host2")
     wait_for("the shop takes orders again", RECOVER_S, lambda: not shop.order(first))
 
     third.boot()

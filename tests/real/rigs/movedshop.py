@@ -47,6 +47,9 @@ class Shop:
         self.on_meshd = False
         self.has_additions = False
         self.database_host = "host1"
+        self.entry_hosts = (
+            manual.HOSTS if docker == 20 else ("host1", "host2")
+        )  # where the port of web is open
         self.figures: list[str] = []
         self.pages = GUIDE | (BY_HAND if docker == 20 else ADDITIONS)  # the sections to type, by heading
         self._docker = docker
@@ -124,7 +127,12 @@ class Shop:
     def _entrances(self) -> list[Entrance]:
         hosts = self.hosts if self.on_meshd else self.hosts[:1]
         ports = (HTTP, HTTPS) if self.has_additions else (HTTP,)
-        return [(host.address, port) for port in ports for host in hosts]
+        return [
+            (host.address, port)
+            for port in ports
+            for host in hosts
+            if port == HTTPS or host.name in self.entry_hosts
+        ]
 
     def _addresses(self) -> set[tuple[str, str, str]]:
         """Return the host, name and address of each endpoint."""

@@ -88,6 +88,7 @@ def make_plan(
         incoming,
         options.remove_orphans,
         prepared,
+        is_rollback=options.skip_jobs,
     )
     if both := plan.copied & plan.abandoned:
         raise Failed(

@@ -181,6 +181,8 @@ def start_services(session: Session, services: set[str], updated: set[str]) -> s
 def retire_services(session: Session, services: set[str] | None) -> None:
     """Remove the containers that these services have left behind, or with None all such and the orphans."""
     session.rollout.retire(services)
+    if services is None:
+        session.rollout.wait_until_published()
 
 
 @operation

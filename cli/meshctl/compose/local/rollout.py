@@ -36,6 +36,7 @@ class Rollout:
     options: UpOptions
     check_files: Callable[[], None] = lambda: None  # raises Failed if Compose must not use the files any more
     balanced: dict[str, str] = field(default_factory=dict)  # the label meshd.service, by service
+    _generated: dict[str, str] = field(default_factory=dict)  # those of the labels that `up` has written
     _stale: set[str] = field(
         default_factory=set
     )  # the services whose containers mount a replaced file or folder
@@ -82,6 +83,7 @@ class Rollout:
         plan = self.plan
         takeover.check_swarm_released_data(plan)
         labels = plan_load_balancing(self.client, plan)
+        self._generated = {name: each.label for name, each in labels.items()}
         for name, config in plan.project.services.items():
             if label := labels[name].label if name in labels else config.get("labels", {}).get(balance.LABEL):
                 self.balanced[name] = label
@@ -153,6 +155,33 @@ class Rollout:
                 return str(backend["reason"] or backend["state"])
         is_missing = len(found) < self._expected_service_count(container["service"])
         return "it is not load-balanced yet" if is_missing else ""
+
+    def wait_until_published(self) -> None:
+        """Wait until the replicas' ports are open only where their labels say, once all hosts are updated."""
+        waiter = Waiter(self.timeout, "meshctl status says why the label is not applied")
+        while reasons := [reason for each in self.containers() for reason in self._pending_ports(each)]:
+            waiter.pause(reasons)
+
+    def _pending_ports(self, container: Record) -> Iterator[str]:
+        plan = self.plan
+        name = container["service"]
+        # The user has been warned of a replica on an unreachable host. Its label still counts.
+        is_held_up = any(name in each["last_services"] for each in plan.before.hosts.values())
+        if is_held_up or "publish=" not in self._generated.get(name, ""):
+            return
+        services = [each for each, _ in waiting.service_backend_pairs(self.client, plan.me, [container])]
+        query = {
+            "label": self._generated[name],
+            "project": plan.project.name,
+            "skip": ",".join(plan.before.hosts),
+        }
+        for word in self.client.get("service-labels", name, **query)["label"].split() if services else ():
+            key, _, port = word.partition("=")
+            if key == "publish" and not any(port in each["published"] for each in services):
+                what = f"service {name} does not publish {port}"
+                if not all(each["follows_label"] for each in services):
+                    raise Failed(f"{what}, because it was changed by hand", "meshctl status has the remedy")
+                yield what
 
     def _remove(self, containers: list[Record]) -> None:
         retiring.run_stop_hooks(self.original._replace(name=self.plan.project.name), containers)

@@ -12,10 +12,13 @@ from meshctl.compose.model.data import DataMount
 from meshctl.compose.model.networks import Network
 from meshctl.compose.model.placement import Placement
 from meshctl.compose.model.project import Project, inspect
+from meshctl.compose.model.publishing import Publisher
 from meshctl.compose.model.survey import Survey
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import warn
+
+LABEL_MAX_CHARS = 1023  # the most that the daemon reads of a container's label
 
 
 class UpOptions(msgspec.Struct, frozen=True):
@@ -31,7 +34,7 @@ class UpOptions(msgspec.Struct, frozen=True):
     no_drain: bool = False
     remove_orphans: bool = False
     overwrite: tuple[str, ...] = ()
-    skip_jobs: bool = False  # as in a rollback
+    skip_jobs: bool = False  # set by a rollback, and only by that
 
 
 class Plan(NamedTuple):
@@ -51,6 +54,7 @@ class Plan(NamedTuple):
     incoming: Set[str] = frozenset()  # the absolute paths that it copies here before anything starts
     removes_orphans: bool = False
     prepared: Set[str] = frozenset()  # the empty files and folders that it creates here if they are missing
+    is_rollback: bool = False
 
     @property
     def confirmed(self) -> Set[str]:
@@ -127,8 +131,8 @@ def plan_load_balancing(client: Client, plan: Plan) -> dict[str, BalancingChange
         if derived := balance.derive_balancing_changes(
             config, image.get("Config") or {}, words, publish=is_open
         ):
-            _check_service_label(client, plan, name, derived.label)
-            found[name] = derived
+            found[name] = derived._replace(label=_publisher(client, plan, name).complete(derived.label))
+            _check_service_label(client, plan, name, found[name].label)
         elif image and (given or any(name in project.dependencies(each) for each in project.services)):
             raise Failed(f"{name} declares no port, so it cannot be balanced; nothing was changed", hint)
         elif image:
@@ -136,8 +140,21 @@ def plan_load_balancing(client: Client, plan: Plan) -> dict[str, BalancingChange
     return found
 
 
+def _publisher(client: Client, plan: Plan, name: str) -> Publisher:
+    own = (each for each in client.get("services") if each["project"] == plan.project.name)
+    published = [port for each in own if each["name"] == name.lower() for port in each["published"]]
+    return Publisher(
+        name, plan.placement.hosts(name), plan.before, published, plan.all_hosts, plan.is_rollback
+    )
+
+
 def _check_service_label(client: Client, plan: Plan, name: str, label: str) -> None:
     """Raise Failed if the daemon could not apply a service's label."""
+    if len(label) > LABEL_MAX_CHARS:
+        what = f"the label {balance.LABEL} of {name} would exceed {LABEL_MAX_CHARS} characters"
+        raise Failed(
+            f"{what}; nothing was changed", "publish fewer ports, or write publish-on=* under [balance]"
+        )
     others = plan.project.services.keys() - {name}  # an orphan may be this service under its former name
     replaced = ",".join(host for host in plan.before.hosts if plan.before.running(host) - others)
     try:
@@ -145,5 +162,5 @@ def _check_service_label(client: Client, plan: Plan, name: str, label: str) -> N
     except Failed as error:
         why = error.what.removesuffix("; nothing was changed")
         what = f"{name} cannot be balanced as {label[:200]!r}: {why}"
-        hint = f"for unbalanced replicas with ports only on their hosts, write {name} = false under [balance]"
+        hint = f"for unbalanced replicas whose ports Docker publishes, write {name} = false under [balance]"
         raise Failed(f"{what}; nothing was changed", f"{error.hint}\n{hint}".strip()) from None
