@@ -77,6 +77,15 @@ def test_ports_open_on_the_services_hosts_and_on_those_that_the_placement_adds(f
     assert_open_only_on(folders, ["host1", "host3"])
 
 
+def test_the_last_replica_is_not_interrupted_only_to_name_a_new_host(first, folders):
+    place([first], "balance.web = true", web="host1")
+    first(UP)
+    running = first.containers()
+    place([first], web=BOTH)
+    assert "ready replica of web on another host" in first.refuses("meshctl compose up --timeout 1s")
+    assert first.containers() == running
+
+
 def test_a_replica_that_replaces_one_on_a_failed_host_opens_its_port(first, folders):
     place([first], "balance.web = true", web="host2")
     first(UP)

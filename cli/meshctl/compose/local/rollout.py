@@ -13,7 +13,8 @@ from meshctl.compose.local.waiting import ELSEWHERE, Waiter
 from meshctl.compose.model import balance, survey
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan, UpOptions, plan_load_balancing
-from meshctl.compose.model.project import Compose
+from meshctl.compose.model.project import Compose, inspect
+from meshctl.compose.model.publishing import named_hosts
 from meshctl.compose.model.survey import LIVE, Survey
 from meshctl.errors import CommandError, Failed
 from meshctl.listing import Record
@@ -265,9 +266,7 @@ class Rollout:
             )
         }
         forced = {*names} & self._stale.union(self.options.recreate)
-        replicas = [
-            each for each in live if not self.options.no_drain and self._has_other_replicas(each["service"])
-        ]
+        replicas = [each for each in live if not self.options.no_drain and self._has_other_replicas(each)]
         if replicas:
             changing = self._changing_containers(names, replicas)
             replicas = [
@@ -303,12 +302,20 @@ class Rollout:
         touched = {word for line in said.splitlines() if "Running" not in line for word in line.split()}
         return [each for each in containers if each["name"] in touched]
 
-    def _has_other_replicas(self, name: str) -> bool:
+    def _has_other_replicas(self, container: Record) -> bool:
+        """Return whether another host has a replica of a container's service, or is about to get one."""
+        name = container["service"]
         before = self.plan.before
         others = self.plan.placement.hosts(name) - {self.plan.me}
-        return name in self.balanced and any(
-            self.plan.all_hosts or before.containers(one, name) or one in before.silent() for one in others
-        )
+        if name not in self.balanced or not others:
+            return False
+        if self.plan.all_hosts or any(
+            before.containers(one, name) or one in before.silent() for one in others
+        ):
+            return True
+        # A new placement changes the hosts in the label. That alone must not interrupt the last replica.
+        labels = inspect("container", container["id"]).get("Config", {}).get("Labels", {})
+        return named_hosts(labels.get(balance.LABEL, "")) != named_hosts(self.balanced[name])
 
     def _expected_service_count(self, name: str) -> int:
         """Count a replica's meshd services: one on each network, unless the label names one."""

@@ -44,6 +44,11 @@ class Entry(NamedTuple):
         return address + self.mapping + (f"@{','.join(sorted(self.hosts))}" if self.hosts else "")
 
 
+def named_hosts(label: str) -> set[str]:
+    """Return the hosts that a label's ports name."""
+    return {host for names in re.findall(r"publish=\S+@(\S+)", label) for host in names.split(",")}
+
+
 def check_worker_named_hosts(host: str, service: str, label: str, given: str) -> None:
     """Raise Failed if a worker of 0.2.2314, whose protocol is the same, would open a port on all hosts."""
     words = label.split()
