@@ -194,7 +194,7 @@ def test_a_flow_takes_one_of_two_routers(lab2, hosts, web_and_db, stack):
 def test_hosts_behind_nat_elsewhere_do_not_stop_encapsulation_within_a_site(tmp_path, stack):
     site = stack.enter_context(sites(tmp_path))
     one, two = site.hosts[1:3]
-    one.json("network", "create", "blue")
+    one.json("network", "create", "blue", "--no-encrypted")
     ends = []
     for host in (one, two):
         accelerate(host)
