@@ -47,7 +47,7 @@ TOKENS = ListTable(
     "--expires",
     type=DURATION,
     metavar="TIME",
-    help="Admit any number of hosts, or one with --once, for this time, such as 30m or 24h.  [default: 1h]",
+    help="Admit any number of hosts for this time, such as 30m or 24h. With --once, admit one.",
 )
 @click.option("--shared", is_flag=True, help="Print the token that contains the ring key and never expires.")
 @click.option(
@@ -83,6 +83,8 @@ def token(
     if shared and limited:
         what = "--shared cannot be combined with --once or --expires: the shared token has no limits"
         raise WrongUsage(what, "omit --shared to create a limited token")
+    if expires == 0:
+        raise WrongUsage("--expires must be longer than 0", "for a token that never expires, use --shared")
     client = ctx.obj.client
     members = client.get("members")
     port = next((each.get("port") for each in members if each.get("self")), None)
