@@ -192,6 +192,7 @@ def build_daemon(
         tunnel_key=hostkeys.public_key(hostkeys.wireguard_private_key(who.key)),
         connect=partial(_create_io_drivers, host, place, watch, watchdog),
     )  # fmt: skip
+    cluster.public_interfaces = namespace.public_interfaces()
     daemon = assemble_daemon(cluster, place.seeds, who.key)
     daemon.features.hosts.offload.devices = namespace.offload(place.underlay.nics)
     return daemon

@@ -99,6 +99,9 @@ class FakeBarrier:
     def __init__(self):
         self.inherited, self.refused = set(), {}
 
+    def guard_networks(self, have):
+        pass
+
     def lift(self, changes, links):
         pass
 

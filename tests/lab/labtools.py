@@ -108,15 +108,30 @@ def reinstall(host: Host) -> None:
     shutil.rmtree(host.dir / "run" / "state", ignore_errors=True)
 
 
+DELETE_GUARDS = (
+    "for dev in $(ip -o link | grep -oE ' mox?[0-9a-f]{8}'); do tc qdisc del dev $dev clsact; done"
+)
+
+
 @contextmanager
 def released_package(lab: Lab, release: str = releases.FIRST) -> Iterator[Path]:
     """Have the released version's package where a lab's daemons can read it: ``host.start(package)``. Its commands are in
     ``cli`` beside it."""
     folder = ROOT / f"released-{lab.id}-{secrets.token_hex(4)}"
+    begin = Host.begin
+
+    def begin_unguarded(host: Host, package=None, manager=None) -> None:
+        """A release that is too old for a rollback neither serves the network guard's filters nor deletes them."""
+        if package and not (package / "core/plan/barrier.py").exists():
+            host.run("sh", "-c", DELETE_GUARDS)
+        begin(host, package, manager)
+
     try:
         releases.unpack(release, folder, "meshd", "cli")
         compileall.compile_dir(folder / "meshd", quiet=1)  # the daemons' user cannot cache bytecode here
-        yield folder / "meshd"
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Host, "begin", begin_unguarded)
+            yield folder / "meshd"
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 

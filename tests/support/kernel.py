@@ -77,9 +77,6 @@ class NoTaps:
     def index_of(self, name):
         return 0
 
-    def guard_host(self, programs, unneeded):
-        assert not programs
-
 
 class FakeKernel:
     taps = NoTaps()
@@ -131,6 +128,9 @@ class FakeKernel:
 
     def published_elsewhere(self):
         return list(self.elsewhere)
+
+    def public_interfaces(self):
+        return frozenset()
 
     def listeners(self):
         return list(self.sockets)

@@ -56,6 +56,9 @@ class Server(Machine):
         self.asked = wanted, mark
         return Underlay(self.address, "card0", 1400, ())
 
+    def public_interfaces(self):
+        return frozenset()
+
     def offload(self, nics):
         return ["offloading"]
 

@@ -14,7 +14,7 @@ The filters are classic BPF programs, which need only CAP_NET_ADMIN. Layout: lin
 """
 
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from meshd.core.plan.elements import SetElementKey, SetSpec, decode_device_name, unpack_key_fields
@@ -34,11 +34,15 @@ ALL_SETS = SETS | POD_SETS
 Hook = Literal["ingress", "egress"]
 RECEIVER, SENDERS, OWN_MAC = 1, 2, 3  # the tc handles of the three kinds of filters
 _FOR_PODS = 3  # added to the handles of NetworkPolicy's filters
-GUESTS = 7
-"""The handle of guests' filters (kernel/devices/taps.py), which the barrier leaves alone.
+GUESTS = 7  # the handle of the filters that join a tap to its endpoint (kernel/devices/taps.py)
+GUARD = 8
+"""The handle of the network guard's filters (guard.py).
 
-0.2.2161 and earlier delete such a filter from a bridge. That suits a rollback, since their rules set no mark.
+0.2.2314 and earlier delete such a filter. That suits a rollback, since their rules do not label packets.
 """
+
+Field = tuple[int, bytes]
+"""An offset in a frame, and the bytes there."""
 
 
 class FilterAttachPoint(NamedTuple):
@@ -101,7 +105,7 @@ def desired_filters(
                 each.pod
             ]
     programs = {
-        key: drop_senders_program(some, POD_OUT if key[1] else JUDGED_OUT) for key, some in macs.items()
+        key: _drop_senders_program(some, POD_OUT if key[1] else JUDGED_OUT) for key, some in macs.items()
     }
     for name, link in links.items() if programs else ():
         for pod in (False, True):
@@ -116,6 +120,7 @@ INSTRUCTION = struct.Struct("=HBBI")  # opcode, instructions to skip if true, an
 _LOAD32, _LOAD16, _LOAD8, _LOAD_LENGTH, _LOAD_X, _TO_X = 0x20, 0x28, 0x30, 0x80, 0x87, 0x07
 _SKIP, _IF_EQUAL, _IF_GREATER, _IF_BITS, _RETURN = 0x05, 0x15, 0x25, 0x45, 0x06
 _AND = 0x54
+_LOAD = {4: _LOAD32, 2: _LOAD16, 1: _LOAD8}  # by the number of bytes
 _MARK = 0xFFFFF000 + 20  # SKF_AD_OFF + SKF_AD_MARK
 _DESTINATION, _SOURCE, _ETHERTYPE, _NEXT_HEADER, _ICMPV6_TYPE = 0, 6, 12, 20, 54  # offsets in the frame
 _ARP, _IPV6, _ICMPV6, _SOLICITATION, _ADVERTISEMENT = 0x0806, 0x86DD, 58, 135, 136
@@ -143,13 +148,28 @@ def mark_match_program(value: int, mask: int) -> bytes:
     return test + bpf_instruction(_RETURN, 0xFFFFFFFF) + bpf_instruction(_RETURN, 0)  # a match, or none
 
 
-def _pass_if_marked(bit: int) -> list[bytes]:
-    return [bpf_instruction(_LOAD32, _MARK), bpf_instruction(_IF_BITS, bit, 0, 1), PASS]
+def pass_if_marked(bits: int) -> list[bytes]:
+    """Return code that passes a frame whose mark has one of ``bits``."""
+    return [bpf_instruction(_LOAD32, _MARK), bpf_instruction(_IF_BITS, bits, 0, 1), PASS]
+
+
+def if_all(fields: Sequence[Field], instruction: bytes) -> list[bytes]:
+    """Return code that runs ``instruction`` if the frame has all ``fields``, and otherwise skips it."""
+    code = [instruction]
+    for offset, word in reversed([word for field in fields for word in _words(*field)]):
+        compare = bpf_instruction(_IF_EQUAL, int.from_bytes(word, "big"), false=len(code))
+        code[:0] = [bpf_instruction(_LOAD[len(word)], offset), compare]
+    return code
+
+
+def _words(offset: int, value: bytes) -> Iterator[Field]:
+    for start in range(0, len(value), 4):
+        yield offset + start, value[start : start + 4]
 
 
 # ARP and neighbour discovery are always allowed, and the bridge's own answers bypass nftables. A load beyond
 # the end of a frame would accept it, hence the test of the length.
-_ONLY_DISCOVERY = [
+ONLY_DISCOVERY = [
     bpf_instruction(_LOAD16, _ETHERTYPE),
     bpf_instruction(_IF_EQUAL, _ARP, 9, 0),
     bpf_instruction(_IF_EQUAL, _IPV6, 0, 7),
@@ -163,7 +183,7 @@ _ONLY_DISCOVERY = [
     DROP,
     PASS,
 ]
-_RECEIVERS = [b"".join(_pass_if_marked(bit) + _ONLY_DISCOVERY) for bit in (JUDGED_IN, POD_IN)]
+_RECEIVERS = [b"".join(pass_if_marked(bit) + ONLY_DISCOVERY) for bit in (JUDGED_IN, POD_IN)]
 
 
 def _mac_halves(mac: bytes) -> tuple[int, int]:
@@ -188,7 +208,7 @@ def _source_mac_of_program(program: bytes) -> bytes:
     return mac if _source_mac_program(mac) == program else b""
 
 
-def drop_senders_program(macs: Iterable[bytes], bit: int) -> bytes:
+def _drop_senders_program(macs: Iterable[bytes], bit: int) -> bytes:
     """Return the program that drops the frames from ``macs`` whose mark lacks ``bit``."""
     highs: dict[int, list[int]] = {}
     for low, high in sorted(map(_mac_halves, macs)):
@@ -199,7 +219,7 @@ def drop_senders_program(macs: Iterable[bytes], bit: int) -> bytes:
         bpf_instruction(_LOAD32, _SOURCE + 2),
     ]
     return b"".join(
-        _pass_if_marked(bit) + load + _mac_search_instructions([*highs.items()], 0) + _ONLY_DISCOVERY
+        pass_if_marked(bit) + load + _mac_search_instructions([*highs.items()], 0) + ONLY_DISCOVERY
     )
 
 

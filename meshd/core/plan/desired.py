@@ -139,7 +139,7 @@ def render_firewall_rules(view: View, parts: Mapping[NetworkId, DesiredNetworkSt
 
 
 def member_elements(view: View) -> Elements:
-    """Return the nftables set elements for the addresses of all known hosts, even failed ones.
+    """Return the nftables set elements for all known hosts, even failed ones, and the public interfaces.
 
     VXLAN packets are not accepted from hosts beyond NAT or a relay, because any machine on this host's LAN
     may have their address.
@@ -148,7 +148,8 @@ def member_elements(view: View) -> Elements:
     senders = firewall_elements.member_vtep_elements(
         facts.vtep for host, facts in view.hosts.items() if host not in indirect
     )
-    return senders | firewall_elements.host_address_elements(view.hosts, view.me)
+    public = firewall_elements.public_interface_elements(view.public_interfaces)
+    return senders | public | firewall_elements.host_address_elements(view.hosts, view.me)
 
 
 def networks_with_egress(here: Iterable[Network], version: int) -> Iterator[str]:
@@ -418,12 +419,12 @@ def host_veth_objects(
         port=objects.BridgePortFlags(isolated=firewall_elements.isolates_ports(network), hairpin=hairpin),
         peer=far if is_host else None,
     )
+    permissions = effective_permissions(network.options, attachment.allow)
     if is_host:
         kernel.links[far] = objects.Link(far, "veth", alias, mtu, mac=endpoint.mac, peer=port, narrow=True)
         _add_host_access_addresses(kernel, far, endpoint, network)
-        kernel.elements |= firewall_elements.host_access_port_elements(port, endpoint)
+        kernel.elements |= firewall_elements.host_access_port_elements(port, endpoint, permissions)
     else:
-        permissions = effective_permissions(network.options, attachment.allow)
         kernel.elements |= firewall_elements.allowed_source_elements(
             port, endpoint, vips.packed_vips(network), permissions
         )

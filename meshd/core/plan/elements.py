@@ -123,6 +123,7 @@ class SetSpec(NamedTuple):
 
 _OPTIONAL = {
     "internal": SetSpec("inet", ("ifname",)),
+    "public": SetSpec("inet", ("ifname",)),
     "apart": SetSpec("inet", ("ifname", "ifname")),
     "nodes": SetSpec("inet", ("ifname",)),
     "pod_bridges": SetSpec("inet", ("ifname",)),
@@ -147,6 +148,8 @@ _OPTIONAL = {
     "forwarding": SetSpec("bridge", ("ifname", "ether_addr")),
     "advertising": SetSpec("bridge", ("ifname",)),
     "dhcp": SetSpec("bridge", ("ifname",)),
+    "no_advertising": SetSpec("bridge", ("ether_addr",)),
+    "no_dhcp": SetSpec("bridge", ("ether_addr",)),
     "guests": SetSpec("bridge", ("ifname",)),
     "scopes": SetSpec("bridge", ("ifname",), ("mark",)),
     "claimed": SetSpec("bridge", ("mark", "@nh,64,128"), learned=True),
@@ -171,7 +174,8 @@ SETS: dict[str, SetSpec] = {
 }
 """The nftables sets and maps that the rules in firewall.py and linklocal.py use.
 
-No rule uses ``vips4`` or ``vips6``: they only record the virtual addresses (``--opt vip=``).
+No rule uses ``vips4``, ``vips6`` or ``guests``: they only record the virtual addresses (``--opt vip=``), and
+the bridge ports of virtual machines.
 """
 
 

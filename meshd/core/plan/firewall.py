@@ -51,7 +51,11 @@ the daemon may send such packets to this host, as it does with ICMP errors (host
 
 ``prerouting``, ``output``: these run just before other programs' DNAT. If a container is on both a meshd
 network and podman's bridge, podman has a rule for the same port, and at equal priority the table that was
-created last would win.
+created last would win. A neighbour's packet for 127.0.0.0/8 is not translated, so the kernel drops it.
+
+``trespass``: the kernel accepts a packet for any of the host's addresses on any interface. So this chain
+labels the connections from a public interface to a private address of another one, and they skip the ports
+that are published on that address. Private interfaces and VPNs, including IPsec, may carry routed clients.
 
 ``postrouting``: a container that reaches a published port on its own network through the host's address is
 masqueraded. Otherwise the reply would go to it directly, untranslated. With br_netfilter, the bridge
@@ -87,6 +91,12 @@ address, so it is dropped (chain ``bare``). An invalid segment for a container i
 instead. The host's reset would end the container's connection, so the reset is dropped. The incoming segment
 is not dropped, because with asymmetric routes the host's own connections also look invalid.
 
+``guard``: sets the mark that the network guard requires (guard.py), after all other programs' chains. It
+leaves out the frames that br_netfilter shows to this hook, because nothing would clear their mark. Like the
+host's own packets they have no input interface, but unlike those they have an Ethernet header. If
+br_netfilter has translated a frame's destination and does not know the new MAC yet, it sends the frame
+through the bridge device without passing this hook. So chain ``uplink`` marks those.
+
 ``tunnelled``: stops local processes from sending VXLAN packets. The kernel's own VXLAN packets pass, because
 their input interface is still the VXLAN device. Packets on a VRF device pass too, because they reach this
 hook a second time with the real device. Packets that this host forwards for other machines pass, because they
@@ -109,16 +119,18 @@ import functools
 from collections.abc import Mapping, Set
 
 from meshd import config
-from meshd.core.plan import clientaddress, linklocal, marks, names
+from meshd.core.plan import clientaddress, guard, linklocal, marks, names
 from meshd.core.plan.elements import SETS, Elements, SetSpec, add_element_commands, set_declarations
 from meshd.core.plan.reserved_numbers import (
     CALLER_LABEL,
     FEED_LABEL,
     FORWARDED_QUERY,
     PATH_PROBE,
+    TRESPASS_LABEL,
     UPLINK_LABEL,
 )
 from meshd.core.plan.tunnel import SITE
+from meshd.core.state.internet import OFF_INTERNET
 from meshd.model import text_ip
 
 # The policy's mark bits that a packet still has when it leaves its network. UNMARK clears them.
@@ -135,7 +147,7 @@ reach the other's members with this host's address.
 _INET = """\
 	chain m_raw {
 		type filter hook prerouting priority raw; policy accept;
-		FORGET_GUEST
+		iifname "HOSTS*" CLEAR_GUARDED # with @m_own
 		iifname "BRIDGES*" goto m_loopback
 		udp dport VXLAN_PORT accept
 		iif "lo" accept
@@ -156,7 +168,7 @@ _INET = """\
 	chain m_forward {
 		type filter hook forward priority filter; policy accept;
 		iifname != "BRIDGES*" oifname != "BRIDGES*" accept
-		FORGET_GUEST
+		ct status dnat CLEAR_GUARDED
 		iifname . oifname @m_same accept
 		tcp flags syn / syn,rst jump m_clamp
 		iifname @m_internal drop
@@ -170,6 +182,12 @@ _INET = """\
 	chain m_caller {
 		type nat hook prerouting priority -199; policy accept;
 		iifname != "BRIDGES*" th sport CLOSED_UDP ct label set CALLER_LABEL
+		iifname @m_public meta ipsec missing goto m_trespass # with PUBLISHED, inet _services
+	}
+
+	chain m_trespass {
+		ip daddr PRIVATE4 fib daddr . iif type != local ct label set TRESPASS_LABEL
+		ip6 daddr PRIVATE6 fib daddr . iif type != local ct label set TRESPASS_LABEL
 	}
 
 	chain m_guarded {
@@ -210,7 +228,6 @@ _INET = """\
 
 	chain m_containers {
 		UNMARK # with POLICY
-		FORGET_GUEST
 		meta nfproto ipv4 iifname @m_bridges fib saddr type local drop
 		iifname @m_internal goto m_closed
 		ip daddr NAME_SERVER4 goto m_closed
@@ -247,12 +264,14 @@ _INET = """\
 
 	chain m_prerouting {
 		type nat hook prerouting priority dstnat - 1; policy accept;
+		ip daddr 127.0.0.0/8 accept # with PUBLISHED
 		fib daddr type local jump m_published # with PUBLISHED
 	}
 
 	chain m_uplink {
 		type filter hook prerouting priority 200; policy accept;
 		meta mark & VOUCHING_BITS != 0x00000000 iifname @m_bridges jump m_unvouch # with POLICY
+		ct status dnat iifname "BRIDGES*" fib daddr . iif oif exists SET_GUARDED
 		ct status dnat goto m_translated # with UPLINKS
 	}
 
@@ -282,10 +301,15 @@ ip6 saddr set ct original ip6 daddr
 
 	chain m_published {
 		ip6 daddr ::1 return
+		ct label TRESPASS_LABEL goto m_any_address
 		meta l4proto { tcp, udp, sctp } dnat ip to ip daddr . meta l4proto . th dport map @m_publish4
+		meta l4proto { tcp, udp, sctp } dnat ip6 to ip6 daddr . meta l4proto . th dport map @m_publish6
+		goto m_any_address
+	}
+
+	chain m_any_address {
 		meta nfproto ipv4 meta l4proto { tcp, udp, sctp } \
 dnat ip to meta l4proto . th dport map @m_everywhere4
-		meta l4proto { tcp, udp, sctp } dnat ip6 to ip6 daddr . meta l4proto . th dport map @m_publish6
 		meta nfproto ipv6 meta l4proto { tcp, udp, sctp } \
 dnat ip6 to meta l4proto . th dport map @m_everywhere6
 	}
@@ -312,13 +336,19 @@ dnat ip6 to meta l4proto . th dport map @m_everywhere6
 	}
 
 	chain m_leaving {
-		type filter hook postrouting priority srcnat + 10; policy accept;
-		oifname "BRIDGES*" jump m_entering
+		type filter hook postrouting priority 100001; policy accept;
+		oifname "BRIDGES*" jump m_guard
 		udp dport VXLAN_PORT goto m_tunnelled
 		tcp flags == rst ct state invalid fib saddr type local drop
 		iifname != "BRIDGES*" accept
 		ct status snat,dnat accept
 		iifname @m_bridges oifname != @m_bridges goto m_bare
+	}
+
+	chain m_guard {
+		iif 0 @ll,96,16 != 0x0 goto m_entering
+		oifname @m_bridges SET_GUARDED
+		goto m_entering
 	}
 
 	chain m_bare {
@@ -372,7 +402,22 @@ _BRIDGE = """\
 
 	chain m_input {
 		type filter hook input priority 300; policy accept;
-		iifname @m_guests MARK_GUEST
+		meta pkttype other accept
+		ether type arp accept
+		iifname @m_ports @ll,0,8 set STAMP accept
+		iifname @m_own @ll,0,8 set STAMP accept
+		iifname "VXLANS*" @ll,0,8 set STAMP
+	}
+
+	chain m_output {
+		type filter hook output priority -300; policy accept;
+		oifname "VXLANS*" CLEAR_GUARDED
+		meta l4proto != tcp goto m_from_host # with @m_own
+	}
+
+	chain m_postrouting {
+		type filter hook postrouting priority srcnat; policy accept;
+		oifname @m_own SET_GUARDED
 	}
 
 	chain m_container_ip {
@@ -422,7 +467,13 @@ _BRIDGE = """\
 
 	chain m_other {
 		iifname @m_ports goto m_foreign
-		iifname @m_own notrack
+		iifname @m_own notrack CLEAR_GUARDED meta l4proto != tcp goto m_from_host
+	}
+
+	chain m_from_host {
+		udp sport 67 udp dport 68 ether saddr @m_no_dhcp drop
+		udp sport 547 udp dport 546 ether saddr @m_no_dhcp drop
+		icmpv6 type nd-router-advert ether saddr @m_no_advertising drop
 	}
 
 	chain m_foreign {
@@ -455,9 +506,11 @@ routers never forward: ARP, neighbour discovery, redirects, and packets with an 
 source. It also cannot pose as another container to the name server. linklocal.py has the chains for
 link-local addresses that containers choose.
 
-Chain ``input`` marks the frames that guests send to the host, because a tc filter on the bridge drops those
-without the mark (features/guests/keeper.py). The mark thus exists exactly as long as the inet table's rules,
-which clear it. With br_netfilter, the frame has passed their chain ``raw`` already.
+Chain ``from_host`` checks what an attached host sends, through its own port or as the gateway. That includes
+the packets that it forwards. So their sources are not checked, and only a reply to a client counts as DHCP.
+
+Chains ``input`` and ``postrouting`` label the frames for the host, as the network guard requires (guard.py).
+Chain ``output`` keeps the guard's mark from the VXLAN packets, which would inherit it.
 
 Chain ``target`` checks the target address of neighbour discovery. The check has its own chain because nft
 1.0.9 and later list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then
@@ -470,8 +523,9 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
     """Return meshd's nftables tables in nft's syntax, with empty sets, for these gossip and VXLAN ports."""
     usual = vxlan_port == config.VXLAN_PORT
     placeholders = {
-        "MARK_GUEST": marks.nft_set_bits(marks.GUEST),
-        "FORGET_GUEST": f"{_FROM_ANY_CLUSTER} {marks.clear_bits_statement(marks.GUEST)} # with @m_guests",
+        "SET_GUARDED": marks.nft_set_bits(marks.GUARDED),
+        "CLEAR_GUARDED": marks.clear_bits_statement(marks.GUARDED),
+        "STAMP": f"{guard.STAMP:#x}",
         "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
         "CLOSED_UDP": _format_port_set({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),
         "CLOSED_TCP": _format_port_set({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),
@@ -482,6 +536,9 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "BRIDGES": names.BRIDGE,
         "CALLER_LABEL": str(CALLER_LABEL),
         "UPLINK_LABEL": str(UPLINK_LABEL),
+        "TRESPASS_LABEL": str(TRESPASS_LABEL),
+        "PRIVATE4": _format_private_prefixes(4),
+        "PRIVATE6": _format_private_prefixes(6),
         "VOUCHING_BITS": f"{clientaddress.VOUCHING_BITS:#010x}",
         "UNVOUCH": marks.clear_bits_statement(clientaddress.VOUCHING_BITS),
         "SENDER_BITS": f"{_SENDER_BITS:#010x}",
@@ -494,6 +551,7 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "NAME_PORT": str(names.NAME_PORT),
         "FORWARDED_QUERY": FORWARDED_QUERY,
         "PATH_PROBE": PATH_PROBE,
+        "HOSTS": names.HOST,
         "PORTS": names.VETH,
         "VXLANS": names.VXLAN,
         "FROM_CONTAINERS OUTWARD": "iifname @m_bridges"
@@ -519,6 +577,12 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
 def _format_port_set(numbers: Set[int]) -> str:
     listed = sorted(numbers)
     return "{ " + ", ".join(map(str, listed)) + " }" if listed[1:] else str(listed[0])
+
+
+def _format_private_prefixes(version: int) -> str:
+    """List the prefixes of private addresses, without those that no interface can have."""
+    usable = (each for each in OFF_INTERNET if not (each.is_multicast or each.is_reserved))
+    return "{ " + ", ".join(str(each) for each in usable if each.version == version) + " }"
 
 
 def script_with_elements(

@@ -35,6 +35,7 @@ FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
 """Maps an IP address's length in bytes to its EtherType, which the rules match along with the source MAC."""
 
 
+_SERVER_SETS = {ADVERTISING: "advertising", DHCP: "dhcp"}
 _CLOSED = Network("closed", "bridge", (), internal=True)
 
 
@@ -114,7 +115,7 @@ def allowed_source_elements(
         elements[build_element("guests", name)] = b""
     if FORWARDING in allowed:
         elements[build_element("forwarding", name, mac)] = b""
-    for permission, set_name in ((ADVERTISING, "advertising"), (DHCP, "dhcp")):
+    for permission, set_name in _SERVER_SETS.items():
         if permission in allowed:
             elements[build_element(set_name, name)] = b""
     return elements
@@ -133,7 +134,7 @@ def hairpin_elements(host_if: str, endpoint: Endpoint) -> Elements:
     return {build_element("loops", name, name): b"", **selves}
 
 
-def host_access_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
+def host_access_port_elements(host_if: str, endpoint: Endpoint, allowed: Set[str]) -> Elements:
     """Return the nftables set elements for the bridge port of this host's --host-access endpoint.
 
     The port's source addresses are not filtered, because the host also forwards packets through it. Conntrack
@@ -142,6 +143,9 @@ def host_access_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
     """
     name = host_if.encode()
     own = {build_element(set_name_for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}
+    for permission in _SERVER_SETS.keys() - allowed:
+        macs = (endpoint.mac, names.gateway_mac(endpoint.network))
+        own |= {build_element(f"no_{_SERVER_SETS[permission]}", mac): b"" for mac in macs}
     return {build_element("own", name): b"", **own}
 
 
@@ -199,6 +203,11 @@ def no_masquerade_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
                 for _, port in publication.ports():
                     elements[SetElementKey(name, key + _PORT.pack(port))] = b""
     return elements
+
+
+def public_interface_elements(interfaces: Iterable[str]) -> Elements:
+    """Return the nftables set elements that close the ports on private addresses to these interfaces."""
+    return {build_element("public", name.encode(errors="surrogateescape")): b"" for name in interfaces}
 
 
 def member_vtep_elements(vteps: Iterable[bytes]) -> Elements:

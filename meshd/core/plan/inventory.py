@@ -85,7 +85,7 @@ ON_HOST = (
     *_meshd_claims(
         ResourceKind.MARK_BITS,
         (marks.POD_VERDICT, "Only inside a bridge: the verdict on a pod's packet"),
-        (marks.GUEST, "Only on a host with virtual machines: lets their packets enter the host"),
+        (marks.GUARDED, "Only after other firewalls have seen a packet: lets it enter a network"),
     ),
     *_meshd_claims(
         ResourceKind.NFT_TABLE,
@@ -100,7 +100,7 @@ ON_HOST = (
         ("meshd_feeds", "Opens the feeds to containers"),
         ("meshd_guests", "Passes guests' DHCP requests to the daemon, and fits their TCP to the MTU"),
         ("meshd_handover", "Left by an earlier version, and deleted when the daemon starts"),
-        ("meshd_host", "Keeps WireGuard clients, and packets for other addresses, from an attached host"),
+        ("meshd_host", "Limits who reaches an attached host, and at which addresses"),
         ("meshd_kubeproxy", "Lets the policy see through kube-proxy's NAT"),
         ("meshd_lan", "Announces and yields services' LAN addresses"),
         ("meshd_ledger", "Lists the policy's records, to detect a restored backup"),
@@ -168,7 +168,7 @@ ON_HOST = (
     ),
     *_meshd_claims(
         ResourceKind.TC_PREFERENCE,
-        (reserved_numbers.BARRIER_PREFERENCE, "Guards isolated endpoints and guests if nftables is flushed"),
+        (reserved_numbers.BARRIER_PREFERENCE, "Keeps networks and endpoints closed if nftables is flushed"),
         (
             reserved_numbers.SECOND_PASS_PREFERENCE,
             "Passes frames for a path with a small MTU through the bridge again",
@@ -187,6 +187,7 @@ ON_HOST = (
     ),
     *_meshd_claims(
         ResourceKind.LABEL,
+        (reserved_numbers.TRESPASS_LABEL, "Connections from a public interface to a private address"),
         (reserved_numbers.CALLER_LABEL, "Connections from outside with the gossip or VXLAN port as source"),
         (reserved_numbers.CLIENT_LABEL, "Connections into a network that the host has not opened itself"),
         (reserved_numbers.FEED_LABEL, "Connections to the feeds"),

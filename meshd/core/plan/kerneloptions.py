@@ -43,7 +43,7 @@ class Option(NamedTuple):
 
 _ALL = "all networks"
 _REMOTE_CLIENTS = "clients that reach this host's backends through another host's published port"
-_BARRIER = "keeping isolated endpoints closed during an nftables flush, narrow paths and acceleration"
+_BARRIER = "keeping networks closed during an nftables flush, narrow paths and acceleration"
 
 REQUIRED = (
     Option("NET_NS", "", _ALL),
@@ -104,6 +104,10 @@ OPTIONAL = (
     ),
     Option("NFT_LOG", "nft_log", _LOGGED, NftOptionUsage(_LOG, "log group 1", fallback="")),
     Option("NETFILTER_NETLINK_LOG", "nfnetlink_log", _LOGGED),
+    Option(
+        "XFRM", "", "IPsec clients of ports that are published on a private address",
+        NftOptionUsage(r"\bmeta ipsec missing\b", "meta ipsec missing", fallback=""),
+    ),
     TIMEOUTS,
     CLSACT,
     CLS_BPF,

@@ -58,8 +58,13 @@ ALL = sum(field.mask for field in FIELDS)
 SECOND_PASS = ACCESS | OWN  # a frame between its two passes through the bridge (clamp.py)
 STAYS_BRIDGED = ACCESS  # an IPv4 fragment that services must not have the host route (clamp.py)
 
-GUEST = 0x4000_0000
-"""Shows that the firewall is loaded, so a guest's packet may enter the host. Unused without guests."""
+GUARDED = 0x4000_0000
+"""Shows the network guard (guard.py) that the firewall is loaded.
+
+It is set after other programs' firewalls and routing rules have seen the packet, and cleared before they see
+it again. The exceptions stay inside a network: a translated packet that returns there has the mark while it
+is routed, and br_netfilter shows it to the hook postrouting on a frame for the host's own port.
+"""
 
 POD_VERDICT = 0x0080_0000
 """Stands for POD_REPLY inside the policy's bridge table, which also sets it to have a pod's packet refused.

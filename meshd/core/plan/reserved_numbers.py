@@ -85,6 +85,7 @@ A conntrack mark would interfere with operators' routing rules, which use the wh
 FEED_LABEL = 125  # labels connections to the feeds, while they are turned on (feeds/guard.py)
 CLIENT_LABEL = 124  # labels connections into a network that the host has not opened itself
 CALLER_LABEL = 123  # labels connections from outside whose source port is the gossip or VXLAN port
+TRESPASS_LABEL = 122  # labels connections from a public interface to another interface's private address
 
 # NFLOG groups. A cluster's VXLAN port is also the number of its group for oversized packets.
 

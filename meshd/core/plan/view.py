@@ -51,6 +51,7 @@ class View(msgspec.Struct, frozen=True):
     # Networks that have running containers but no record.
     unrecorded_networks: frozenset[NetworkId] = frozenset()
     bridge_netfilter: bool = False  # the kernel has br_netfilter
+    public_interfaces: frozenset[str] = frozenset()  # the names of this host's interfaces to the internet
     services: Mapping[bytes, Service] = {}  # the services, by id; a partial view has only the requested ones
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
     topology: NatTopology = NatTopology()  # the paths that lead through NAT or a relay

@@ -2,7 +2,7 @@
 
 import functools
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from meshd.model import HostFacts
 from meshd.model.fields import ADDRESSES_KEPT
@@ -10,9 +10,9 @@ from meshd.model.fields import ADDRESSES_KEPT
 HOST_ADDRESSES_MAX = 64  # the most addresses that a host lists in its record (HostFacts.addresses)
 
 _NOT_PUBLIC = (
-    "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7", "fec0::/10",  # private
+    "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7",  # private
     "100.64.0.0/10",  # carrier-grade NAT, and VPNs such as Tailscale
-    "169.254.0.0/16", "fe80::/10",  # link-local, which includes most clouds' metadata services
+    "169.254.0.0/16", "fe80::/9",  # link-local, as most clouds' metadata services are, and site-local
     "0.0.0.0/8", "127.0.0.0/8", "::/96", "::ffff:0:0/96",  # unspecified, loopback, IPv4 in IPv6 notation
     "192.0.0.0/24", "64:ff9b:1::/48",  # reserved for protocols and translators within a site
     "224.0.0.0/3", "ff00::/8",  # multicast, reserved and broadcast
@@ -29,6 +29,8 @@ _FOR_LABS = (
     "3fff::/20",
 )
 _LAB_PREFIXES = tuple(map(ipaddress.ip_network, _FOR_LABS))
+_CARRIER_NAT = ipaddress.ip_network("100.64.0.0/10")
+OFF_INTERNET = (*NOT_PUBLIC, *_LAB_PREFIXES)
 
 
 @functools.lru_cache(4096)
@@ -42,7 +44,16 @@ def is_public(ip: bytes) -> bool:
 def is_on_internet(ip: bytes) -> bool:
     """Return whether an address is public, and not reserved for documentation or benchmarks."""
     address = ipaddress.ip_address(ip)
-    return is_public(ip) and not any(address in prefix for prefix in _LAB_PREFIXES)
+    return not any(address in prefix for prefix in OFF_INTERNET)
+
+
+def is_public_interface(ips: Collection[bytes]) -> bool:
+    """Return whether strangers may be the neighbours of an interface with these addresses of global scope.
+
+    Ordinary LANs have public IPv6 addresses too, so those count only if the site has not assigned IPv4.
+    """
+    ipv4 = [ip for ip in ips if len(ip) == 4 and ipaddress.ip_address(ip) not in _CARRIER_NAT]
+    return any(map(is_public, ipv4 or ips))
 
 
 def public_host_addresses(hosts: Iterable[HostFacts]) -> frozenset[bytes]:

@@ -1,4 +1,4 @@
-"""Limits what reaches a host through its endpoint from `meshctl attach --host`: table ``bridge meshd_host``.
+"""Limits what reaches a host through its own endpoint on an overlay: the tables ``meshd_host``.
 
 WireGuard clients must reach no host. `attach --host` and `client add` refuse each other, but a network can
 get both anyway: at the same moment, during a partition, or from a member with release 0.2.2161 or earlier.
@@ -7,6 +7,9 @@ FDB entry, without which the bridge accepts none of its frames.
 
 The endpoint also accepts packets only for its own addresses. Otherwise a container on any host could use it
 as a router to this host's other addresses and LAN. Networks with --host-access have neither limit.
+
+On any network, the endpoint's addresses take connections only from that network, although the kernel would
+accept them on every interface.
 """
 
 from collections.abc import Iterator
@@ -18,7 +21,7 @@ from meshd.core.plan.elements import SetSpec, set_name_for_ip
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.store import Change
-from meshd.model import Endpoint, EndpointId, Kind, NetworkId, text_first
+from meshd.model import Endpoint, EndpointId, Kind, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 
@@ -26,14 +29,26 @@ ALARM = AlarmKind("client-beside-host", check="clients")
 CLIENTS_NAMED = 3
 
 _SETS = {
-    "macs": SetSpec("bridge", ("ether_addr",)),
+    "addresses4": SetSpec("inet", ("ipv4_addr",)),
+    "addresses6": SetSpec("inet", ("ipv6_addr",)),
+    "inside4": SetSpec("inet", ("ifname", "ipv4_addr")),  # each address with each device of its network
+    "inside6": SetSpec("inet", ("ifname", "ipv6_addr")),
+    "macs": SetSpec("bridge", ("ether_addr",), optional=True),
     "own4": SetSpec("bridge", ("ether_addr", "ipv4_addr")),
     "own6": SetSpec("bridge", ("ether_addr", "ipv6_addr")),
     "clients4": SetSpec("bridge", ("ipv4_addr",)),
     "clients6": SetSpec("bridge", ("ipv6_addr",)),
 }
+# A chain of the type nat sees only a connection's first packet, and none of the host's own connections.
+_INET = """\
+	chain m_prerouting {
+		type nat hook prerouting priority -199; policy accept;
+		ip daddr @m_addresses4 iifname . ip daddr != @m_inside4 drop
+		ip6 daddr @m_addresses6 iifname . ip6 daddr != @m_inside6 drop
+	}
+"""
 # The chain runs before services readdress frames, and before br_netfilter translates published ports.
-_CHAINS = """\
+_BRIDGE = """\
 	chain m_prerouting {
 		type filter hook prerouting priority filter + 5; policy accept;
 		ether daddr @m_macs goto m_to_host
@@ -51,15 +66,14 @@ _CHAINS = """\
 
 
 class HostGuard:
-    """Keeps the table's set elements, and reports the clients that it blocks."""
+    """Keeps the tables' set elements, and reports the clients that it blocks."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self.ruleset = Ruleset("host", _SETS, {"bridge": _CHAINS})
+        self.ruleset = Ruleset("host", _SETS, {"inet": _INET, "bridge": _BRIDGE})
         self._own: dict[EndpointId, Endpoint] = {}
         self._clients: dict[EndpointId, Endpoint] = {}  # those of all hosts
-        self._guarded: set[NetworkId] = set()
-        self._blocked: list[Endpoint] = []  # the clients on those networks
+        self._blocked: list[Endpoint] = []  # the clients on the networks to which this host is attached
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the endpoints of this host and of clients."""
@@ -83,18 +97,21 @@ class HostGuard:
             self._update_elements()
 
     def _update_elements(self) -> None:
-        if not (self._own or self._guarded):
-            return
         rules = self.ruleset
         networks = self._cluster.networks
-        self._guarded = set()
+        guarded = set()
         keys = []
         for own in self._own.values():
+            for ip in own.ips:
+                keys.append(rules.key(set_name_for_ip("addresses", ip), ip))
+                devices = (names.bridge(own.network), own.ifname)
+                keys += [rules.key(set_name_for_ip("inside", ip), device, ip) for device in devices]
             if own.network not in networks or not networks[own.network].host_access:
-                self._guarded.add(own.network)
+                guarded.add(own.network)
                 keys.append(rules.key("macs", own.mac))
                 keys += [rules.key(set_name_for_ip("own", ip), own.mac, ip) for ip in own.ips]
-        self._blocked = [each for each in self._clients.values() if each.network in self._guarded]
+        clients = self._clients.values() if guarded else ()
+        self._blocked = [each for each in clients if each.network in guarded]
         keys += [rules.key(set_name_for_ip("clients", ip), ip) for each in self._blocked for ip in each.ips]
         rules.put(None, dict.fromkeys(keys, b""))
 

@@ -1,11 +1,9 @@
 """Keeps this host's guests connected to their taps, and releases the endpoints whose tap is gone.
 
 A guest stays confined while the firewall is flushed, because tc filters do not depend on it. Those on its tap
-check its source addresses (sourcecheck.py). One on its bridge keeps it from the host and from the host's
-routes: it drops guests' frames unless the firewall has marked them (plan/firewall.py).
+check its source addresses (sourcecheck.py), and those on its bridge keep it in its network (plan/guard.py).
 """
 
-from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -13,7 +11,7 @@ import structlog
 import trio
 
 from meshd.alarms import AlarmKind
-from meshd.core.plan import barrier, marks, names
+from meshd.core.plan import names
 from meshd.core.plan.desired import network_mtu
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.reserved_numbers import guest_log_group
@@ -46,8 +44,6 @@ def guest_identity(mac: bytes, name: str) -> ContainerRef:
 
 class _Wanted(NamedTuple):
     tap: Tap | None  # None if the attachment was rebuilt from the kernel
-    bridge: str
-    mac: bytes
     admitted: bytes
 
 
@@ -60,7 +56,6 @@ class GuestKeeper:
         self.log_group = guest_log_group(ctx.cluster.settings.vxlan.port)
         self._rules = rules.create_ruleset(self.log_group)
         self._guests: set[EndpointId] = set()
-        self._guarded: set[str] = set()  # the bridges that have the filter
         self._lock = trio.Lock()
         self._is_due = False
         self.tap_lock = KeyedLock()  # serialises the attaches and detaches of one tap, by its ifindex
@@ -77,7 +72,7 @@ class GuestKeeper:
                 ForeignDevicesChanged: lambda event: self._device_changed(event.device),
                 FiltersDeleted: lambda event: self._device_changed(event.device),
                 VethStateChanged: self._ports_changed,
-                KernelRepaired: self._sync_soon,  # a bridge may be new
+                KernelRepaired: self._sync_soon,  # a port may be new
             },
             tasks=[self._sync_at_start],
             jobs=[PeriodicJob(self._sync_soon, every_s=CHECK_S)],
@@ -93,7 +88,7 @@ class GuestKeeper:
 
     def _device_changed(self, name: str) -> None:
         is_tap = any(tap.name == name for tap in self.taps.values())
-        if not name or is_tap or self.errors or name in self._guarded or name.startswith(names.GUEST):
+        if not name or is_tap or self.errors or name.startswith(names.GUEST):
             self._sync_soon()
 
     def _ports_changed(self, event: VethStateChanged) -> None:
@@ -156,7 +151,7 @@ class GuestKeeper:
             ips = (*endpoint.ips, *packed_vips(network))
             admitted = own_frames_program(endpoint.mac, ips, forwards=FORWARDING in attachment.allow)
             tap = Tap.from_owner(attachment.owner)
-            yield id_, _Wanted(tap, names.bridge(endpoint.network), endpoint.mac, admitted)
+            yield id_, _Wanted(tap, admitted)
         self._rules.put(None, elements)
 
     def _connect(
@@ -164,12 +159,6 @@ class GuestKeeper:
     ) -> tuple[dict[EndpointId, Tap], dict[EndpointId, KernelError]]:
         """Write the filters, in the kernel thread. A guest whose tap is gone is in neither result."""
         kernel = self._cluster.kernel.taps
-        macs = defaultdict[str, set[bytes]](set)
-        for each in wanted.values():
-            macs[each.bridge].add(each.mac)
-        programs = {bridge: barrier.drop_senders_program(some, marks.GUEST) for bridge, some in macs.items()}
-        kernel.guard_host(programs, self._guarded)
-        self._guarded = set(programs)
         taps = {}
         errors = {}
         for id_, each in wanted.items():

@@ -4,13 +4,10 @@ The firewall checks the same addresses, but another program can flush it. This p
 which a flush does not affect. A load beyond the end of a frame ends the program without a match.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
-from meshd.core.plan.barrier import bpf_instruction
+from meshd.core.plan.barrier import Field, bpf_instruction, if_all
 from meshd.core.plan.firewall_elements import LINK_LOCAL, link_local_from_mac
-
-Field = tuple[int, bytes]
-"""An offset in the frame, and the bytes there."""
 
 _DESTINATION, _SOURCE, _ETHERTYPE = 0, 6, 12
 _ARP_SENDER_MAC, _ARP_SENDER, _IPV4_SOURCE, _IPV6_SOURCE, _ADVERTISED_TARGET = 22, 28, 26, 22, 62
@@ -20,8 +17,7 @@ _ADVERTISEMENT = (_IPV6, (_NEXT_HEADER, bytes([58])), (54, bytes([136])))  # ICM
 _BRIDGE_GROUP = bytes.fromhex("0180c200")  # frames to these addresses reach the host without the bridge
 _EUI64_AT, _EUI64 = 11, b"\xff\xfe"  # in an IPv6 address that is derived from a MAC
 
-_LOAD = {4: 0x20, 2: 0x28, 1: 0x30}  # by the number of bytes
-_SKIP, _IF_EQUAL, _RETURN = 0x05, 0x15, 0x06
+_SKIP, _RETURN = 0x05, 0x06
 
 
 def own_frames_program(mac: bytes, ips: Sequence[bytes], *, forwards: bool) -> bytes:
@@ -55,19 +51,5 @@ def _require(condition: Sequence[Field], offset: int, prefixes: Sequence[bytes])
     """Return code that refuses a frame that meets ``condition``, unless it has a prefix at ``offset``."""
     code = [bpf_instruction(_RETURN, 0)]  # built from the end, so that the distance to it is known
     for prefix in prefixes:
-        code[:0] = _if_all([(offset, prefix)], bpf_instruction(_SKIP, len(code)))
-    return [*_if_all(condition, bpf_instruction(_SKIP, 1)), bpf_instruction(_SKIP, len(code)), *code]
-
-
-def _if_all(fields: Sequence[Field], instruction: bytes) -> list[bytes]:
-    """Return code that runs ``instruction`` if the frame has all ``fields``, and otherwise skips it."""
-    code = [instruction]
-    for offset, word in reversed([word for field in fields for word in _words(*field)]):
-        compare = bpf_instruction(_IF_EQUAL, int.from_bytes(word, "big"), false=len(code))
-        code[:0] = [bpf_instruction(_LOAD[len(word)], offset), compare]
-    return code
-
-
-def _words(offset: int, value: bytes) -> Iterator[Field]:
-    for start in range(0, len(value), 4):
-        yield offset + start, value[start : start + 4]
+        code[:0] = if_all([(offset, prefix)], bpf_instruction(_SKIP, len(code)))
+    return [*if_all(condition, bpf_instruction(_SKIP, 1)), bpf_instruction(_SKIP, len(code)), *code]

@@ -191,10 +191,8 @@ class HostsFeature(Feature):
                     polls=lambda: expiry.failed_since,
                 ),
                 PeriodicJob(
-                    lambda: cluster.alarms.update(
-                        health.SHUT, health.blocked_forwarding_alarm(cluster.reconciler.blocked())
-                    ),
-                    polls=lambda: cluster.reconciler.blocked(),
+                    partial(health.update_firewall_alarms, cluster),
+                    polls=lambda: cluster.reconciler.blocked() or cluster.reconciler.refused_filters(),
                 ),
                 PeriodicJob(partial(admission_checks.update_admission_alarm, cluster)),
                 PeriodicJob(partial(operators.update_key_mismatch_alarm, cluster)),

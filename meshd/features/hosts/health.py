@@ -9,6 +9,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import desired
+from meshd.core.plan.barrier import FilterAttachPoint
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.host.forwarding import forwarding_alarms
 from meshd.core.plan.kerneloptions import MissingOptionError
@@ -17,7 +18,7 @@ from meshd.errors import KernelError
 from meshd.features.hosts.address_checks import tcp_only_alarms
 from meshd.features.hosts.mtuwatch import MISMATCH, MtuWatch
 from meshd.features.networks import cleartext, encryption
-from meshd.model import WITHOUT_DOCKER, Crash, Crashes, HostId, Kind
+from meshd.model import WITHOUT_DOCKER, Crash, Crashes, HostId, Kind, text_first
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.notify import notify
@@ -26,7 +27,9 @@ from meshd.system.agent.tables import Tables
 
 DISK = AlarmKind("disk", check="state", fatal=True)
 SHUT = AlarmKind("forward-chain", check="other firewalls")
+NO_BARRIER = AlarmKind("policy-barrier", check="policy")
 UNSENT = AlarmKind("send-errors")
+DEVICES_NAMED = 5
 STATUS_S = 5.0  # interval for updating the status line that `systemctl status` shows
 QUIET_STATUS_S = 25.0  # added to that interval while nothing happens
 START_DOCKER = "systemctl reset-failed docker; systemctl start docker"  # systemd limits failed starts
@@ -156,6 +159,29 @@ def update_disk_alarm(cluster: Cluster) -> None:
         cluster.disk.recheck()
     else:
         cluster.alarms.clear(DISK)
+
+
+def update_firewall_alarms(cluster: Cluster) -> None:
+    """Report the accept rules and tc filters that the kernel refuses."""
+    reconciler = cluster.reconciler
+    cluster.alarms.update(SHUT, blocked_forwarding_alarm(reconciler.blocked()))
+    cluster.alarms.update(NO_BARRIER, _refused_filters_alarm(reconciler.refused_filters()))
+
+
+def _refused_filters_alarm(filters: Mapping[FilterAttachPoint, KernelError]) -> Alarm | None:
+    refused = {slot.device: error for slot, error in sorted(filters.items())}
+    if not refused:
+        return None
+    error = next(iter(refused.values()))
+    summary = (
+        f"the kernel refuses meshd's tc filters on {text_first([*refused], DEVICES_NAMED)} ({error.what}), "
+        "so endpoints would be open after a flush of the nftables ruleset"
+    )
+    if error.errno == errno.EINVAL:
+        hint = "another program's qdisc or filter is in the way; if you can do without it, delete it"
+        commands = (shell.quote_command("tc", "qdisc", "del", "dev", name, "ingress") for name in refused)
+        return NO_BARRIER(summary, hint, remedy="; ".join([*commands][:DEVICES_NAMED]))
+    return NO_BARRIER(summary, "use a kernel that has the modules sch_ingress and cls_bpf")
 
 
 def blocked_forwarding_alarm(blocked: Mapping[Named, KernelError]) -> Alarm | None:

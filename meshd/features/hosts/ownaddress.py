@@ -192,6 +192,10 @@ class OwnAddressWatch:
         cluster = self._cluster
         in_kernel_thread = cluster.reconciler.in_kernel_thread
         try:
+            public = await in_kernel_thread(cluster.kernel.public_interfaces)
+            if public != cluster.public_interfaces:
+                cluster.public_interfaces = public
+                cluster.reprogram(None)
             underlay = await in_kernel_thread(cluster.kernel.underlay, self._address_criteria(), cluster.mark)
             self._lost_at = None
             if underlay.address != self._bound.host:
@@ -202,8 +206,9 @@ class OwnAddressWatch:
             facts = await in_kernel_thread(host_facts, cluster, underlay)
             await self._own_record.publish(facts)
             cluster.gossip.set_underlay_mtu(underlay.mtu)
-            self._offload.devices = await in_kernel_thread(cluster.kernel.offload, underlay.nics)
-            cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
+            self._offload.devices, cluster.forwarding = await in_kernel_thread(
+                lambda: (cluster.kernel.offload(underlay.nics), cluster.kernel.forwarding())
+            )
         except KernelError as error:
             cluster.alarms.report(ALARM(f"cannot tell whether peers can reach this host: {error.what}"))
             return

@@ -21,7 +21,7 @@ from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains import replies
 from meshd.features.policy.domains.replies import DomainRuleEnforcer
 from meshd.features.policy.editor import Editor
-from meshd.features.policy.enforce import barrier, enforceable, propagation
+from meshd.features.policy.enforce import enforceable, propagation
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
 from meshd.features.policy.enforce.handover import ConnectionHandover
@@ -210,7 +210,6 @@ class PolicyFeature(Feature):
             tasks=[recorder.run, merger.run],
             jobs=[
                 PeriodicJob(partial(enforceable.update_evasion_alarms, cluster, policies)),
-                PeriodicJob(partial(barrier.update_alarm, cluster)),
                 PeriodicJob(recorder.read_and_report, polls=lambda: recorder.in_use),
             ],
             queries=[

@@ -142,6 +142,7 @@ class Cluster(LiveTables):
         self.held: dict[EndpointId, Item] = {}
         """The records of running endpoints that only the lookup tables still have (running.py)."""
         self.bridge_netfilter = brnetfilter.is_loaded()
+        self.public_interfaces: frozenset[str] = frozenset()  # hosts/ownaddress.py keeps this up to date
         self.left = trio.Event()
         self.gossip, streams, self.reconciler, self.wireguard = connect(self)
         self.peers = PeerTransports(self, self.gossip, streams, self.hooks.queries, self.locks.query_streams)
@@ -237,6 +238,7 @@ class Cluster(LiveTables):
             bridges=self.bridges,
             unrecorded_networks=self.kept,
             bridge_netfilter=self.bridge_netfilter,
+            public_interfaces=self.public_interfaces,
             topology=self.node.routes.topology,
         )
         for extend in self.hooks.extend_view:

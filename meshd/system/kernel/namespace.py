@@ -37,7 +37,7 @@ from meshd.system.kernel.firewall.nameserver import NameServerAccess
 from meshd.system.kernel.firewall.nft import NftTableManager, OtherClusterPort
 from meshd.system.kernel.firewall.packetwatch import PacketTracer
 from meshd.system.kernel.firewall.rulesets import RulesetTables
-from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay
+from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay, uplinks
 from meshd.system.kernel.host.transit import ForwardingSysctls
 from meshd.system.kernel.host.underlay import DefaultRoute, HostRoute, Underlay
 from meshd.system.kernel.netlink import netlink
@@ -298,6 +298,10 @@ class Namespace:
         Raises KernelError, or ConfigError if this host has no usable address.
         """
         return underlay.read_underlay(self._netlink, wanted, cluster_mark)
+
+    def public_interfaces(self) -> frozenset[str]:
+        """Return the names of the interfaces that face the internet. Raises KernelError."""
+        return uplinks.public_interfaces(self._netlink)
 
     def routes(self, cluster_mark: str) -> list[HostRoute]:
         """Return the host's routes, except those of this cluster's networks. Raises KernelError."""

@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from meshd.core.plan import barrier
-from meshd.core.plan.marks import JUDGED_IN, JUDGED_OUT
-from meshd.core.plan.objects import Link
+from meshd.core.plan.marks import GUARDED, JUDGED_IN, JUDGED_OUT
+from meshd.core.plan.objects import KernelObjects, Link
 from meshd.core.plan.rulesets import Ruleset
 from meshd.system.kernel.namespace import Namespace
 from tests.support.safety import promise
@@ -139,3 +139,18 @@ def test_another_programs_ingress_qdisc_is_left_alone_and_reported(site):
     site.netns.run("tc", "qdisc", "del", "dev", PORT, "ingress")
     site.repair()
     assert not site.barrier.refused
+
+
+def test_network_guard_of_the_previous_run_stays_until_the_rules_are_loaded(site):
+    site.repair()
+    assert site.leaves(BRIDGE), "the kernel may have rules that set no mark"
+    site.barrier.guard_networks(KernelObjects(links=LINKS))
+    site.repair()
+    for _ in ("this run", "the next one"):
+        with promise("only a marked packet enters a network"):
+            assert not site.leaves(BRIDGE)
+        assert site.leaves(BRIDGE, mark=GUARDED)
+        assert site.leaves(BRIDGE, kind=ARP)
+        assert site.barrier.findings(LINKS) == ([], [])
+        site.restart()
+        site.repair()

@@ -66,10 +66,10 @@ def test_a_rule_that_tests_a_bit_of_meshds_is_named_with_a_command_that_shows_it
     assert "mark" in netns.run("sh", "-ec", found.remedy).stdout
 
 
-def test_the_guests_bit_collides_only_on_a_host_with_guests(netns):
+def test_the_guards_bit_collides_only_with_a_rule_that_sets_it(netns):
     assert findings_after(netns, "ip rule add fwmark 0x40000000 lookup 9") == []
-    (found,) = netns.call(lambda: collisions.find_rule_collisions(marks.ALL | marks.GUEST))
-    assert "tests the mark bits 0x40000000," in found.detail
+    (found,) = findings_after(netns, nft("meta mark set 0x40000000"))
+    assert "sets the mark bits 0x40000000," in found.detail
 
 
 @pytest.mark.parametrize(

@@ -449,3 +449,18 @@ def test_default_routes_are_read_in_order_of_preference_from_all_tables(host):
         (6, eth1, "fe80::1"),
         (4, eth0, "192.0.2.7"),
     ]
+
+
+def test_interfaces_with_a_public_address_are_public_unless_they_are_a_vpns(host):
+    def add(name, *ips):
+        ip_batch(host, f"link add {name} type veth", *(f"addr add {each} dev {name}" for each in ips))
+
+    add("lan", "10.0.0.1/24", "2001:db8:1::1/64")
+    add("ula", "fd00::1/64")
+    add("sixonly", "2001:db8:2::1/64")
+    add("mixed", "10.0.1.1/24", "192.0.3.1/24")
+    add("cgnat", "100.64.0.9/10", "2001:db8:3::1/64")
+    for name, parent in (("ms00000001", "eth0"), ("inner", "lan")):
+        ip_batch(host, f"link add {name} link {parent} type macvlan", f"addr add 10.0.2.1/32 dev {name}")
+    ip_batch(host, "tuntap add vpn mode tun", "addr add 192.0.4.1/24 dev vpn", "addr add 192.0.5.1/32 dev lo")
+    assert host.kernel.public_interfaces() == {"eth0", "eth1", "sixonly", "mixed", "cgnat", "ms00000001"}

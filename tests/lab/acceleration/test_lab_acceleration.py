@@ -160,9 +160,11 @@ def test_leaving_removes_the_qdisc_that_an_earlier_daemon_added(tmp_path, stack,
     host.start()
     wait_for("an attempt to load", START_S, lambda: state(host)["problem"] != "starting")
     assert state(host)["active"] == loads
-    assert "clsact" in ok(host, "tc", "qdisc")
+    assert "clsact" in ok(host, "tc", "qdisc", "show", "dev", "eth0")
     host.json("leave")
-    wait_for("the qdisc is gone", SETTLE_S, lambda: "clsact" not in ok(host, "tc", "qdisc"))
+    wait_for(
+        "the qdisc is gone", SETTLE_S, lambda: "clsact" not in ok(host, "tc", "qdisc", "show", "dev", "eth0")
+    )
 
 
 @pytest.mark.long

@@ -163,7 +163,7 @@ def test_an_ingress_qdisc_that_keeps_out_the_barrier_is_deleted(operator):
         operator.attach(host, name, "--label", f"app={name}") for name in ("web", "cache", "db")
     )
     run(host, f"tc qdisc add dev {db.port} ingress; {POLICY}")
-    command = printed(host, "refuses the policy's tc filters .* delete it: (.*)")
+    command = printed(host, "refuses meshd's tc filters .* delete it: (.*)")
     check_enforced(web, cache, db)
     assert "(policy barrier)" in host.run("sh", "-c", "meshctl diff").stdout
     run(host, command)

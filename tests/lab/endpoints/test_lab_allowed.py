@@ -11,9 +11,11 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from meshd.core.plan import names
 from tests.lab.labtools import Attach, Attached, NewNetwork
 from tests.support.published import LAN_V4, NOTHING, SERVER, V4, asked, served, server_in
 from tests.support.safety import promise
+from tests.support.sockets import ANSWER_S, SILENCE_S, connect, socket_in
 
 pytestmark = pytest.mark.long
 
@@ -74,9 +76,9 @@ def forwards(router: Attached, client: Attached, seconds: float = 15.0) -> str:
         return asked(client.ns, ("tcp", f"{BEHIND}.2", 80), seconds=seconds)[0]
 
 
-def hears_of_a_router(router: Attached, client: Attached) -> bool:
+def hears_of_a_router(router: Attached, client: Attached, code: str = ADVERTISE) -> bool:
     """Say whether a client takes a router for its way out; a second one, which may speak, comes after the first."""
-    subprocess.run(python(router, ADVERTISE), check=True)
+    subprocess.run(python(router, code), check=True)
     routes = json.loads(wires.ip("-n", client.ns, "-6", "-j", "route", "show", "default"))
     return any(route.get("protocol") == "ra" for route in routes)
 
@@ -142,3 +144,46 @@ def test_what_a_container_forwards_goes_outside_as_its_host(
         assert asked(machine.ns, ("tcp", LAN_V4, 80), seconds=1.0)[0] in NOTHING, "the host knows no way back"
         host.run("ip", "route", "add", f"{BEHIND}.0/24", "via", router.v4)
         assert asked(machine.ns, ("tcp", LAN_V4, 80)) == [V4]
+
+
+@pytest.mark.parametrize("allowed", [False, True])
+def test_attached_host_answers_dhcp_and_advertises_only_if_the_network_allows_it(
+    lab2, attach, new_network, stack, allowed
+):
+    here, there = lab2.hosts
+    network = new_network(
+        "--ipv6", "--opt=allow=router-advertisements,dhcp-server" if allowed else "--broadcast"
+    )
+    clients = [attach(host, network) for host in lab2.hosts]
+    server = Attached(here, here.ns, here.json("attach", network, "--host"))
+    stack.callback(here.json, "detach", network, "--host")
+    there.wait_rows(server.mac)
+    advertise = ADVERTISE.replace("eth0", server.endpoint["ifname"])
+
+    def is_delivered(client, ip, source_port, port):
+        with socket_in(client.ns, ip, "udp") as listener:
+            listener.bind((ip, port))
+            listener.settimeout(ANSWER_S if allowed or port == 9 else SILENCE_S)
+            source = ("::" if ":" in ip else "", source_port)
+            with (
+                connect(here.ns, ip, port, "udp", source=source) as sender,
+                contextlib.suppress(TimeoutError),
+            ):
+                sender.send(bytes(300))
+                return bool(listener.recv(1))
+        return False
+
+    for client in clients:
+        assert all(is_delivered(client, ip, 67, 9) for ip in client.ips), "other datagrams pass"
+        if allowed:
+            wait_for("the advertisement", 25, lambda to=client: hears_of_a_router(server, to, advertise))
+        with promise("a host sends only what the network allows"):
+            assert is_delivered(client, client.v4, 67, 68) == allowed
+            assert is_delivered(client, client.v6, 547, 546) == allowed
+            assert hears_of_a_router(server, client, advertise) == allowed
+    bridge = names.BRIDGE + clients[0].devices
+    wires.ip("-n", here.ns, "route", "add", clients[0].v4, "dev", bridge)
+    assert is_delivered(clients[0], clients[0].v4, 67, 9)
+    with promise("nor does it as the gateway"):
+        assert is_delivered(clients[0], clients[0].v4, 67, 68) == allowed
+        assert hears_of_a_router(server, clients[0], ADVERTISE.replace("eth0", bridge)) == allowed

@@ -124,7 +124,6 @@ def test_guest_stays_confined_while_the_daemon_is_down_and_the_firewall_is_flush
     assert_no_forgery()
     host.run("nft", "flush", "ruleset")
     assert_no_forgery()
-    assert all(arrives(web.ns, host.ns, *target) for target in targets)  # a container is not confined
     for _ in br_netfilter_modes(operator.lab):
         with promise("a guest reaches its host only through meshd's firewall"):
             assert not any(arrives(guest.ns, host.ns, *target) for target in targets)
@@ -293,7 +292,7 @@ def test_guest_is_repaired_or_reported_when_other_programs_interfere(operator, s
         wait_for(
             damage,
             SETTLE_S,
-            lambda: "handle 0x7" in advice.shown(host, f"tc filter show dev {bridge} ingress"),
+            lambda: "handle 0x8" in advice.shown(host, f"tc filter show dev {bridge} ingress"),
         )
         wait_for(f"DHCP after {damage}", 60, lambda: guest.lease().get("ip") == guest.v4)
 

@@ -15,10 +15,10 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import Attached, long_except, pings_between
 
-LINES_AT_START = 380
+LINES_AT_START = 400
 """Lines of `nft list ruleset` on a new host, which has only the default `bridge` network."""
 
-LINES_WITH_ENDPOINTS = 880
+LINES_WITH_ENDPOINTS = 890
 """The same with an endpoint on an IPv4 overlay, but no policy or service."""
 
 CHAINS_ON_PATH = {
@@ -26,6 +26,7 @@ CHAINS_ON_PATH = {
     "bridge meshd_policy m_sent",
     "bridge meshd_policy m_bridged",
     "inet meshd m_raw",
+    "inet meshd m_uplink",
     "inet meshd m_forward",
     "inet meshd m_input",
     "inet meshd m_leaving",

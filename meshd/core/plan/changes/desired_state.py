@@ -235,6 +235,10 @@ class DesiredState:
         actual.firewall = have.firewall
         before = self._members
         self._members = desired.member_elements(view) if wanted.firewall else {}
+        # Unlike a member's element, that of an interface does not depend on records that may yet arrive.
+        self.removed.elements |= {
+            key: b"" for key in before.keys() - self._members.keys() if key.set == "public"
+        }
         if wanted.firewall != actual.firewall:
             wanted.elements = dict(self._members)
             for part in self.parts.values():

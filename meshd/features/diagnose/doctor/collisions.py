@@ -25,15 +25,14 @@ _TAILSCALE_SWAPPED = MarkComparison(0xFF00, 0x0400, 0x0400)
 _SWARM_ENCRYPTION = MarkAssignment(
     0xD0C4E3
 )  # only on its own VXLAN packets, which never enter meshd's bridges
+# Other rules cannot see the last two bits, but meshd may clear them.
+_OVERWRITTEN = marks.ALL | marks.POD_VERDICT | marks.GUARDED
 
 
-def find_rule_collisions(visible: int = marks.ALL) -> list[Finding]:
-    """Read the host's firewall and routing rules, and return a warning for each collision. It blocks.
-
-    ``visible`` has the bits of meshd's marks that other programs' rules can see on this host.
-    """
+def find_rule_collisions() -> list[Finding]:
+    """Read the host's firewall and routing rules, and return a warning for each collision. It blocks."""
     try:
-        found = list(dict.fromkeys([*_routing_rule_collisions(visible), *_firewall_rule_collisions(visible)]))
+        found = list(dict.fromkeys([*_routing_rule_collisions(), *_firewall_rule_collisions()]))
     except KernelError as error:
         return [Finding(MARKS, WARN, f"other programs' rules were not checked: {error}")]
     if len(found) > NAMED_MAX + 1:
@@ -42,7 +41,7 @@ def find_rule_collisions(visible: int = marks.ALL) -> list[Finding]:
     return found
 
 
-def _colliding_mark_bits(use: Use, visible: int) -> int:
+def _colliding_mark_bits(use: Use) -> int:
     """Return meshd's bits that a rule sets, or that can decide its comparison.
 
     A comparison of the whole mark counts only if meshd's bits alone can produce such a value.
@@ -50,20 +49,20 @@ def _colliding_mark_bits(use: Use, visible: int) -> int:
     if use in (_TAILSCALE_SWAPPED, _SWARM_ENCRYPTION):
         return 0
     if isinstance(use, MarkAssignment):
-        return use.bits & (visible | marks.POD_VERDICT)
+        return use.bits & _OVERWRITTEN
     mask, low, high = use
     if mask != WHOLE or low == 0:
-        return mask & visible
+        return mask & marks.ALL
     bits = 0
-    subset = visible
+    subset = marks.ALL
     while subset:
         if low <= subset <= high:
             bits |= subset
-        subset = (subset - 1) & visible
+        subset = (subset - 1) & marks.ALL
     return bits
 
 
-def _firewall_rule_collisions(visible: int) -> Iterator[Finding]:
+def _firewall_rule_collisions() -> Iterator[Finding]:
     for family, table, chain, number, use, only_bridges in markrules.read_foreign_mark_rules():
         if (
             only_bridges and isinstance(use, MarkComparison) and use.mask == marks.RETURN
@@ -72,16 +71,16 @@ def _firewall_rule_collisions(visible: int) -> Iterator[Finding]:
         if family.endswith("-legacy"):
             rule = f"rule {number} of chain {chain} in table {table} of {family}"
             yield from _mark_collision_warning(
-                rule, use, visible, shell.quote_command(family, "-t", table, "-S", chain, number)
+                rule, use, shell.quote_command(family, "-t", table, "-S", chain, number)
             )
         else:
             rule = f"the rule with handle {number} of chain {chain} in table {family} {table}"
             yield from _mark_collision_warning(
-                rule, use, visible, shell.quote_command("nft", "-a", "list", "chain", family, table, chain)
+                rule, use, shell.quote_command("nft", "-a", "list", "chain", family, table, chain)
             )
 
 
-def _routing_rule_collisions(visible: int) -> Iterator[Finding]:
+def _routing_rule_collisions() -> Iterator[Finding]:
     with failures.as_kernel_error("reading the routing rules"), contextlib.closing(netlink.Netlink()) as link:
         found = list(rules.read(link))
     keys = (rules.FRA_PRIORITY, rules.FRA_TABLE, rules.FRA_PROTOCOL, routing.FRA_FWMARK, routing.FRA_FWMASK)
@@ -92,18 +91,17 @@ def _routing_rule_collisions(visible: int) -> Iterator[Finding]:
         rule = f"the IPv{version} routing rule with priority {priority}"
         show = shell.quote_command("ip", f"-{version}", "rule", "show", "priority", priority)
         if not inventory.is_claimed(inventory.ResourceKind.ROUTING_TABLE, table):
-            yield from _mark_collision_warning(rule, MarkComparison(mask, mark, mark), visible, show)
+            yield from _mark_collision_warning(rule, MarkComparison(mask, mark, mark), show)
         elif protocol != hostroutes.RTPROT_KERNEL and source not in NAME_SERVERS:  # meshd's rules have either
             detail = f"{rule} uses table {table}, whose routes meshd may use or delete"
             yield Finding(TABLES, WARN, f"{detail}; give that rule and its routes another table", show)
 
 
-def _mark_collision_warning(rule: str, use: Use, visible: int, show: str) -> Iterator[Finding]:
-    if bits := _colliding_mark_bits(use, visible):
-        reserved = visible | marks.POD_VERDICT
+def _mark_collision_warning(rule: str, use: Use, show: str) -> Iterator[Finding]:
+    if bits := _colliding_mark_bits(use):
         verb, victim = ("sets", "meshd") if isinstance(use, MarkAssignment) else ("tests", "the rule")
         detail = (
             f"{rule} {verb} the mark bits {bits:#x}, which meshd also uses, so {victim} may misjudge "
-            f"containers' packets; change the rule or its program to use only bits outside {reserved:#x}"
+            f"containers' packets; change the rule or its program to use only bits outside {_OVERWRITTEN:#x}"
         )
         yield Finding(MARKS, WARN, detail, show)

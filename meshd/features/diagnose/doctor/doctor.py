@@ -14,8 +14,6 @@ import msgspec
 import trio
 
 from meshd import __version__, shell
-from meshd.core.plan import marks
-from meshd.core.state.attachments import is_guest
 from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.core.swim.members import State
 from meshd.errors import KernelError
@@ -210,8 +208,7 @@ async def run_local_checks(doctor: DoctorContext) -> list[Finding]:
     if unnoticed := await _undetected_drift_finding(cluster):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.check_host_reachability(cluster)
-    visible = marks.ALL | (marks.GUEST if any(map(is_guest, cluster.attachments.values())) else 0)
-    found += await cluster.reconciler.in_kernel_thread(collisions.find_rule_collisions, visible)
+    found += await cluster.reconciler.in_kernel_thread(collisions.find_rule_collisions)
     found += await check_lan_gateways(cluster)
     found += await hostchecks.doctor_findings(cluster)
     found += await paused.paused_container_findings(cluster)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from meshd import shell
 from meshd.core.plan import portranges
 from meshd.core.plan.publish import PublishedPortRange, parse_skipping_unknown
+from meshd.core.state.internet import is_public
 from meshd.errors import NotFound
 from meshd.features.diagnose.checks import causes, ownrules
 from meshd.features.diagnose.checks.checks import TRACE_AGAIN, check_legs
@@ -354,6 +355,17 @@ def _unknown_cause_fault(
     after = seen.headers.get("leaves")
     if entry.publisher is None and before and after and before[1] != after[1]:
         return _forwarded_by_others(FaultLocation(host), seen, symptom, path.port)
+    if (
+        entry.publisher is not None
+        and "taken" in seen.stages
+        and _is_public_to_private(client, entry.host.ip)
+    ):
+        detail = (
+            f"{symptom}: {host} does not forward it from {seen.devices.get('arrives') or 'its uplink'}, "
+            "probably because a port on a private address is closed on public interfaces"
+        )
+        hint = "connect through a private network or a VPN, or publish the port on all addresses"
+        return Fault(Cause.PORT, detail, host, hint)
     if isinstance(facts := path.facts.get(entry.host.host), NoAnswerReason):
         last = f"{host} could not be asked ({facts.why})"
         remedy = facts.remedy
@@ -389,6 +401,10 @@ def _unknown_cause_fault(
         return Fault(Cause.REPLY, f"{symptom}; the cause is unknown: {last}", host, remedy)
     remedy = f"use a published port, or publish this one; if another program serves it, on {host}: ss -ltnp"
     return Fault(Cause.PORT, f"{symptom}: {entry.mapping}; {last}", host, remedy)
+
+
+def _is_public_to_private(client: str, address: str) -> bool:
+    return bool(client) and is_public(ip_address(client).packed) and not is_public(ip_address(address).packed)
 
 
 def _forwarded_by_others(place: FaultLocation, seen: Seen, symptom: str, port: int) -> Fault:

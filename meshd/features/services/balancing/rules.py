@@ -43,7 +43,7 @@ import re
 
 from meshd.core.plan import marks, names
 from meshd.core.plan.elements import SetSpec
-from meshd.core.plan.reserved_numbers import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK
+from meshd.core.plan.reserved_numbers import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK, TRESPASS_LABEL
 from meshd.core.plan.rulesets import OnAttach, Ruleset
 from meshd.core.plan.service_devices import SERVICES_MAC, forwarding_source_mac
 from meshd.features.services.balancing import poolrules
@@ -152,6 +152,7 @@ dnat IPV to IPV daddr . meta l4proto . th dport . meta priority map @m_slotsV
 		meta nfproto ipvV meta l4proto { tcp, udp } \
 dnat IPV to meta l4proto . th dport . meta priority map @m_port_slotsV
 		ip daddr 127.0.0.0/8 meta iiftype != loopback return
+		ct label TRESPASS_LABEL meta nfproto ipvV meta l4proto . th dport @m_boundV return
 		IPV daddr set IPV daddr . ct protocol . th dport map @m_entriesV goto m_entered
 		meta nfproto ipvV meta l4proto . th dport @m_boundV return
 		goto m_refuse
@@ -315,6 +316,7 @@ def _render(text: str, versions: str = "46") -> str:
         "BRIDGES": names.BRIDGE,
         "PORTS": names.VETH,
         "CLIENT_LABEL": str(CLIENT_LABEL),
+        "TRESPASS_LABEL": str(TRESPASS_LABEL),
         "SECOND_PASS": f"{marks.SECOND_PASS:#x}",
         "STAYS_BRIDGED": f"{marks.STAYS_BRIDGED:#x}",
         "VXLANS": names.VXLAN,

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from meshd.core.plan import guard
 from meshd.core.plan.barrier import FilterAttachPoint
 from meshd.core.plan.changes.kernelcache import KernelCache
 from meshd.core.plan.changes.kinds import ROUTE, Named
@@ -16,7 +17,9 @@ from meshd.core.plan.changes.ops import (
     DelAddr,
     DelLink,
     Op,
+    PutAddr,
     PutLink,
+    RemakeLink,
     RenameLink,
     SetFirewall,
     expand_batch_ops,
@@ -147,7 +150,9 @@ class KernelWriter:
             networks = networks | view.networks.keys() | view.bridges.keys() | self._cache.networks()
         ops = self._cache.change(view, networks, batch.endpoints, deletions=desired.deletions)
         self._apply_with_tunnel(ops, desired, peers=peers)
-        devices = (op.key for op in ops if isinstance(op, (PutLink, DelLink)))
+        if any(map(_affects_guard, ops)):
+            self._guard_networks(view)
+        devices = (op.key for op in ops if isinstance(op, (PutLink, RemakeLink, DelLink)))
         self._barrier.extend(
             self._cache.have.links, devices, has_rules=self._rulesets.has_barrier_mark_rules()
         )
@@ -212,6 +217,7 @@ class KernelWriter:
         unrecorded = cache.unrecorded_devices()
         result.repaired_extras += self._apply_with_tunnel(ops, desired, read_tunnel=True)
         links = cache.have.links
+        self._guard_networks(view)
         has_rules = self._rulesets.has_barrier_mark_rules()
         result.repaired_extras += self._barrier.repair(
             links, has_rules=has_rules, deletions=deletions, keep_pods=self._rulesets.are_pod_rules_pending()
@@ -233,6 +239,12 @@ class KernelWriter:
                 self._namespace.prune_rules()
             except UnusableNftError as error:
                 result.nft_error = error
+
+    def _guard_networks(self, view: View) -> None:
+        """Update the network guard, unless the kernel lacks the rules without which it drops everything."""
+        have = self._cache.have
+        if have.firewall == render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port):
+            self._barrier.guard_networks(have)
 
     def _write_rulesets(self, elements: Sequence[tuple[Ruleset, Changes]]) -> None:
         """Write the features' set elements, after lifting the policy barrier where an isolation ends."""
@@ -316,6 +328,12 @@ class KernelWriter:
         """Turn off the forwarding that the daemon turned on, unless a network or relaying needs it."""
         if not self._cache.have.firewall and not self._forwarding.relay_device:
             self._forwarding.release()
+
+
+def _affects_guard(op: Op) -> bool:
+    if isinstance(op, (PutLink, RemakeLink, RenameLink, PutAddr, DelAddr)):
+        return guard.is_guarded(op.device)
+    return isinstance(op, SetFirewall)
 
 
 def _devices_affecting_routes(ops: Iterable[Op]) -> Iterator[str]:

@@ -11,7 +11,6 @@ tap. That end's alias names the tap, so the daemon finds the tap even if it has 
 import errno
 import socket
 import struct
-from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from meshd.config import MTU_MIN_V6
@@ -160,16 +159,6 @@ class Taps:
         )
         self._write(linkwrite.pack_change_request(b"", far.ifindex, up=True))
         return tap
-
-    def guard_host(self, programs: Mapping[str, bytes], unneeded: Iterable[str]) -> None:
-        """Filter the frames that these bridges pass up to the host, and end that on ``unneeded`` bridges."""
-        index = {name: found for name in (*programs, *unneeded) if (found := self._netlink.index_of(name))}
-        present = tcfilters.read(self._netlink, index)
-        wanted = {_slot(name): program for name, program in programs.items() if name in index}
-        missing = {slot: program for slot, program in wanted.items() if present.get(slot) != program}
-        refused = tcfilters.put(self._netlink, missing, index)
-        refused |= tcfilters.delete(self._netlink, [_slot(name) for name in index.keys() - programs], index)
-        failures.raise_first_error("the tc filter for guests on a bridge", refused.values())
 
     def _write(self, *requests: bytes) -> None:
         if error := failures.first_error(self._netlink.transact(requests)):

@@ -1,13 +1,13 @@
-"""Keeps the policy barrier's tc filters in the kernel. plan/barrier.py says what they do."""
+"""Keeps the tc filters of the policy barrier (plan/barrier.py) and the network guard (plan/guard.py)."""
 
 from collections.abc import Iterable, Mapping
 
-from meshd.core.plan import barrier, names
+from meshd.core.plan import barrier, guard, names
 from meshd.core.plan.barrier import FilterAttachPoint, GuardedDirection
 from meshd.core.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.kerneloptions import MissingOptionError
-from meshd.core.plan.objects import Finding, Link
+from meshd.core.plan.objects import Finding, KernelObjects, Link
 from meshd.core.plan.reserved_numbers import BARRIER_PREFERENCE
 from meshd.core.plan.rulesets import Changes
 from meshd.errors import KernelError
@@ -27,6 +27,9 @@ class BarrierFilterManager:
         self._guarded: set[GuardedDirection] = set()
         self._pending: set[GuardedDirection] = set()  # the endpoints whose rules are not in the kernel yet
         self._installed: dict[FilterAttachPoint, bytes] = {}
+        # The network guard's filters. None while the kernel may have rules that do not label packets for it.
+        self._guards: dict[FilterAttachPoint, bytes] | None = None
+        self._guards_changed = False
         self._was_read = False
         self._exempt_ports: set[str] = set()
         self.inherited: set[GuardedDirection] = set()
@@ -47,6 +50,11 @@ class BarrierFilterManager:
     def expendable(self, *, keep_pods: bool) -> set[GuardedDirection]:
         """Return the inherited endpoints whose filters may go. ``keep_pods`` exempts NetworkPolicy's."""
         return {each for each in self.inherited if not (keep_pods and each.pod)}
+
+    def guard_networks(self, have: KernelObjects) -> None:
+        """Have the next ``extend`` or ``repair`` guard these devices. Call only once the rules are loaded."""
+        self._guards = guard.desired_filters(have)
+        self._guards_changed = True
 
     def lift(self, changes: Changes, links: Mapping[str, Link]) -> None:
         """Note changes of the policy's sets, and remove the filters of endpoints whose isolation ends."""
@@ -73,7 +81,7 @@ class BarrierFilterManager:
             self._installed = {
                 slot: each for slot, each in self._installed.items() if slot.device not in devices
             }
-        if added or (devices and self.in_use):
+        if added or self._guards_changed or (devices and self.in_use):
             self._sync_filters(links)
 
     def spare(self, port: str, links: Mapping[str, Link], *, spared: bool) -> None:
@@ -96,9 +104,9 @@ class BarrierFilterManager:
         """
         if has_rules:
             self._mark_pending_as_guarded()
-        if self._was_read and not (self.in_use or self._installed):
-            return []
         before = self._installed
+        if self._was_read and not self.in_use and all(slot.handle == barrier.GUARD for slot in before):
+            links = {name: link for name, link in links.items() if guard.is_guarded(name)}
         self._installed = self._read(links)
         if not self._was_read:
             self.inherited = barrier.guarded_directions_in_filters(self._installed, links) - self._guarded
@@ -113,7 +121,7 @@ class BarrierFilterManager:
         """Return the missing and the unwanted filters, for ``meshctl diff``. Raises KernelError."""
         barred = self._guarded | self._pending
         have = self._read(links)
-        wanted = barrier.desired_filters(barred, links)
+        wanted = barrier.desired_filters(barred, links) | self._guard_filters(links)
 
         def finding(slot: FilterAttachPoint, why: str) -> Finding:
             return Finding(
@@ -141,13 +149,19 @@ class BarrierFilterManager:
 
     def _read(self, links: Mapping[str, Link]) -> dict[FilterAttachPoint, bytes]:
         # A device that another program has renamed is left alone, and so keeps its filters.
-        found = tcfilters.read(
-            self._netlink, self._ifindexes_by_name(filter(names.looks_like_meshd_device, links))
-        )
-        return {slot: program for slot, program in found.items() if slot.handle != barrier.GUESTS}
+        devices = self._ifindexes_by_name(filter(names.looks_like_meshd_device, links))
+        return tcfilters.read(self._netlink, devices) if devices else {}
+
+    def _guard_filters(self, links: Mapping[str, Link]) -> dict[FilterAttachPoint, bytes]:
+        """Return the network guard's filters or, until its rules are loaded, those of the previous run."""
+        if self._guards is None:
+            handles = (barrier.GUARD, barrier.GUESTS)  # 0.2.2314 guards only the bridges of guests
+            return {slot: program for slot, program in self._installed.items() if slot.handle in handles}
+        return {slot: program for slot, program in self._guards.items() if slot.device in links}
 
     def _sync_filters(self, links: Mapping[str, Link]) -> None:
-        wanted = barrier.desired_filters(self._guarded | self.inherited, links)
+        wanted = barrier.desired_filters(self._guarded | self.inherited, links) | self._guard_filters(links)
+        self._guards_changed = False
         puts = {
             slot: program
             for slot, program in wanted.items()
@@ -172,4 +186,5 @@ class BarrierFilterManager:
 
 def _filter_display_name(slot: FilterAttachPoint) -> Named:
     where = f"dev {slot.device} {slot.hook} pref {BARRIER_PREFERENCE} handle {slot.handle}"
-    return "tc", f"filter {where} (policy barrier)"
+    purpose = "network guard" if slot.handle == barrier.GUARD else "policy barrier"
+    return "tc", f"filter {where} ({purpose})"

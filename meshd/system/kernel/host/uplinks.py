@@ -1,16 +1,21 @@
-"""Reads the addresses at which clients can reach this host, and finds second uplinks among them."""
+"""Reads the addresses at which clients can reach this host, and finds public and second uplinks."""
 
 import socket
+from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
-from meshd.core.plan import names
+from meshd.core.plan import guard, names
+from meshd.core.plan.objects import CONTAINER_DEVICE_KINDS
+from meshd.core.state.internet import is_public_interface
 from meshd.errors import KernelError
 from meshd.system.kernel import interfaces
+from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rtnetlink import addresses, hostroutes
 
 STRICT = 1  # the value of rp_filter
+_LOOPBACK_AND_VPN = (772, 0xFFFE)  # ARPHRD_LOOPBACK, and ARPHRD_NONE, which WireGuard and TUN devices have
 
 # Addresses that only a default route covers. They are looked up, and nothing is sent to them.
 _FAR = {4: socket.inet_aton("192.88.99.1"), 16: socket.inet_pton(socket.AF_INET6, "3fff::1")}
@@ -48,6 +53,22 @@ def read() -> list[UplinkAddress]:
             is_strict = is_second and size == 4 and max(map(_rp_filter, ("all", device))) == STRICT
             found.append(UplinkAddress(device, each.ip, is_second, is_strict))
     return found
+
+
+def public_interfaces(link: netlink.Netlink) -> frozenset[str]:
+    """Return the names of the interfaces that face the internet, without VPNs. Raises KernelError."""
+    ips = defaultdict[int, list[bytes]](list)
+    for each in addresses.read(link):
+        if each.scope == addresses.SCOPE_GLOBAL:
+            ips[each.ifindex].append(each.ip)
+    public = {index for index in ips if is_public_interface(ips[index])}
+    found = set()
+    for device in filter(None, (linkdump.read_device(link, "", index) for index in ips)):
+        shares_wire = device.kind in CONTAINER_DEVICE_KINDS and device.peer in public
+        is_inward = device.hardware in _LOOPBACK_AND_VPN or guard.is_guarded(device.name)
+        if (device.ifindex in public or shares_wire) and not is_inward:
+            found.add(device.name)
+    return frozenset(found)
 
 
 def _egress_ifindex(link: netlink.Netlink, destination: bytes, source: bytes = b"") -> int:

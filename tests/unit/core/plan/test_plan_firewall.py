@@ -318,17 +318,18 @@ def chains(text):
     return dict(re.findall(r"\tchain (\w+) \{\n(.*?)\n\t\}", text, re.DOTALL))
 
 
-def test_firewall_has_no_unused_chains_or_sets_except_the_vip_sets():
+def test_firewall_has_no_unused_chains_or_sets_except_those_that_only_record():
     for text in table().split("table bridge"):
         inner = {name for name, rules in chains(text).items() if " hook " not in rules}
         assert {*re.findall(r"(?:goto|jump) (\w+)", text)} == inner
         declared = {*re.findall(r"\t(?:set|map) (\w+) \{", text)}
-        assert {*re.findall(r"@(\w+)\s", re.sub(" # with .*", "", text))} == declared - {"m_vips4", "m_vips6"}
+        used = {*re.findall(r"@(\w+)\s", re.sub(" # with .*", "", text))}
+        assert used == declared - {"m_vips4", "m_vips6", "m_guests"}
 
 
 def test_ipv4_and_ipv6_rules_match_except_for_loopback():
     text = table().partition("table bridge")[0].replace("fd53::53", "169.254.53.53")
-    text = text.replace("hoplimit", "ttl")
+    text = re.sub(r"daddr \{.*\}", "daddr PRIVATE", text.replace("hoplimit", "ttl"))
     for name, body in chains(text).items():
         rules = [rule for rule in body.splitlines() if not re.search(r"127\.0|::1 ", rule)]
         four = [rule for rule in rules if "ip " in rule]

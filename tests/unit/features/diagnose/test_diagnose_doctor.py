@@ -19,7 +19,7 @@ UNANSWERED = ("warn", "host2: no answer to queries over TCP", "meshctl ping host
 
 @pytest.fixture(autouse=True)
 def _ignore_this_machines_rules(monkeypatch):
-    monkeypatch.setattr("meshd.features.diagnose.doctor.collisions.find_rule_collisions", lambda _: [])
+    monkeypatch.setattr("meshd.features.diagnose.doctor.collisions.find_rule_collisions", list)
 
 
 @pytest.mark.parametrize(

@@ -167,7 +167,7 @@ def test_virtual_ip_flows_expire_with_the_network_not_with_an_endpoint():
 def test_removing_the_host_access_port_expires_its_flows():
     mine = Endpoint(bytes(16), bytes(16), "host1", 2, (WEB, ip("fd00::2")), MAC, "mox11111111")
     assert flow_changes_for_elements(
-        {}, host_access_port_elements("mh11111111", mine)
+        {}, host_access_port_elements("mh11111111", mine, set())
     ) == FlowInvalidatingChanges(released_ips=frozenset(mine.ips))
 
 
