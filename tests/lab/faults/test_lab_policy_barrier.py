@@ -76,10 +76,10 @@ def reaches(source, to):
     )
 
 
-def filters(host):
-    """Return the devices that have a filter of the barrier."""
+def filters(host, handles="1-6"):
+    """Return the devices that have a filter of the barrier. The network guard's have the handle 8."""
     script = 'for d in $(ip -o link | grep -o " m[hov][0-9a-f]*"); do for h in ingress egress; do '
-    script += "tc filter show dev $d $h | grep -q bytecode && echo $d; done; done"
+    script += f"tc filter show dev $d $h | grep -q 'handle 0x[{handles}] ' && echo $d; done; done"
     return set(host.run("sh", "-c", script).stdout.split())
 
 
@@ -176,7 +176,7 @@ def test_without_the_filters_the_same_packets_do_arrive(lab2, make_site):
     assert host.run("tc", "qdisc", "del", "dev", site.db.port, "clsact").returncode == 0
     wait_for("the filters to return", 20, lambda: site.db.port in filters(host))
     host.stop()
-    for device in filters(host):
+    for device in filters(host, "1-8"):
         assert host.run("tc", "qdisc", "del", "dev", device, "clsact").returncode == 0
     flush(host)
     with flooding(flows) as arrived:

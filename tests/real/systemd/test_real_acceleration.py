@@ -215,8 +215,8 @@ def test_the_nics_qdisc_outlasts_a_stop_but_not_the_package(packages):
         (host,) = lan.hosts
         host.sh(f"printf '{SETTING}' >>/etc/meshd/meshd.toml && meshctl reload")
         wait_active(host)
-        assert "clsact" in host.sh("systemctl stop meshd && tc qdisc")
-        assert "clsact" not in host.sh("dpkg --remove meshd && tc qdisc")
+        assert "clsact" in host.sh("systemctl stop meshd && tc qdisc | grep -v ' dev mo'")
+        assert "clsact" not in host.sh("dpkg --remove meshd && tc qdisc | grep -v ' dev mo'")
 
 
 @pytest.mark.remedy("acceleration-inactive")
