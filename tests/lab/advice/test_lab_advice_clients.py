@@ -76,6 +76,7 @@ host2: ip route add default dev vpn table 7 && ip rule add pref 70 to {CLIENT} l
 host2: sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter={rp_filter}"""
     undo = """host2: ip link del vpn; ip rule del pref 70; ip rule del pref 69
 host2: sysctl -w net.ipv4.conf.eth0.rp_filter=0"""
+    assert site.flows(CONNECTION)  # a strict filter would also keep host2 from answering the client's ARP
     with site.broken(Breakage(script, undo, "")):
         found = watched(site)
         assert re.match(f"host2 routes packets for {CLIENT} out of vpn .*ip rule 70", found["verdict"])
