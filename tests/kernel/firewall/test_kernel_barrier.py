@@ -10,6 +10,7 @@ from meshd.core.plan import barrier
 from meshd.core.plan.marks import GUARDED, JUDGED_IN, JUDGED_OUT
 from meshd.core.plan.objects import KernelObjects, Link
 from meshd.core.plan.rulesets import Ruleset
+from meshd.features.diagnose.evidence.survey import DropCounters, survey
 from meshd.system.kernel.namespace import Namespace
 from tests.support.safety import promise
 
@@ -154,3 +155,18 @@ def test_network_guard_of_the_previous_run_stays_until_the_rules_are_loaded(site
         assert site.barrier.findings(LINKS) == ([], [])
         site.restart()
         site.repair()
+
+
+def test_only_another_programs_filter_makes_a_guarded_bridge_a_suspect_in_a_trace(site):
+    def is_suspect():
+        return (
+            site.netns.call(lambda: survey({"bridge": BRIDGE}, {}, DropCounters({}, {}, {})))
+            .devices["bridge"]
+            .filters
+        )
+
+    site.barrier.guard_networks(KernelObjects(links=LINKS))
+    site.repair()
+    assert not is_suspect()
+    site.netns.run("tc", "filter", "add", "dev", BRIDGE, "egress", "bpf", "da", "bytecode", "1,6 0 0 2")
+    assert is_suspect()

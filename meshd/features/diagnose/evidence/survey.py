@@ -11,9 +11,10 @@ from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from meshd.core.plan import guard
 from meshd.features.diagnose.evidence import routing
 from meshd.features.diagnose.facts import Device, Qdisc, Route, Rule, Survey
-from meshd.system.kernel.firewall import legacy
+from meshd.system.kernel.firewall import legacy, tcfilters
 from meshd.system.kernel.netlink import iproute, netlink
 from meshd.system.kernel.rtnetlink import addresses
 
@@ -75,6 +76,9 @@ def survey(
         found = {}
         for role, name in devices.items():
             if name and (seen := _get_link_or_none(ip, ifname=name)) is not None:
+                # The network guard drops no packet that the firewall has passed, so it is no suspect.
+                if guard.is_guarded(name) and not tcfilters.has_foreign_filters(link, seen["index"]):
+                    drops.pop((seen["index"], "clsact", "clsact"), None)
                 found[role] = _describe_device(seen, held, drops)
                 nsid = seen.get("IFLA_LINK_NETNSID")
                 if role.startswith("port ") and nsid is not None:

@@ -74,6 +74,16 @@ def read(
     return filters
 
 
+def has_foreign_filters(link: Netlink, index: int) -> bool:
+    """Return whether a device has a filter at another preference than the barrier's. Raises KernelError."""
+    for parent in _PARENTS.values():
+        asked = frames.pack_request(RTM_GETTFILTER, frames.DUMP, TCMSG.pack(0, index, 0, parent, 0))
+        found = frames.parse(link.dump(asked), RTM_NEWTFILTER, TCMSG)
+        if any(head[4] >> 16 != BARRIER_PREFERENCE for head, _ in found):
+            return True
+    return False
+
+
 def put(
     link: Netlink, filters: Mapping[FilterAttachPoint, bytes], index: Mapping[str, int]
 ) -> dict[FilterAttachPoint, KernelError]:
