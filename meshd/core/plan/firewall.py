@@ -91,11 +91,12 @@ address, so it is dropped (chain ``bare``). An invalid segment for a container i
 instead. The host's reset would end the container's connection, so the reset is dropped. The incoming segment
 is not dropped, because with asymmetric routes the host's own connections also look invalid.
 
-``guard``: sets the mark that the network guard requires (guard.py), after all other programs' chains. It
-leaves out the frames that br_netfilter shows to this hook, because nothing would clear their mark. Like the
-host's own packets they have no input interface, but unlike those they have an Ethernet header. If
-br_netfilter has translated a frame's destination and does not know the new MAC yet, it sends the frame
-through the bridge device without passing this hook. So chain ``uplink`` marks those.
+``guard``: sets the mark that the network guard requires (guard.py), after other programs' chains and the
+services' ``last``, but before a trace's. It leaves out the frames that br_netfilter shows to this hook,
+because nothing would clear their mark. Like the host's own packets they have no input interface, but unlike
+those they have an Ethernet header. If br_netfilter has translated a frame's destination and does not know the
+new MAC yet, it sends the frame through the bridge device without passing this hook. So chain ``uplink`` marks
+those.
 
 ``tunnelled``: stops local processes from sending VXLAN packets. The kernel's own VXLAN packets pass, because
 their input interface is still the VXLAN device. Packets on a VRF device pass too, because they reach this
@@ -336,7 +337,7 @@ dnat ip6 to meta l4proto . th dport map @m_everywhere6
 	}
 
 	chain m_leaving {
-		type filter hook postrouting priority 100001; policy accept;
+		type filter hook postrouting priority 99999; policy accept;
 		oifname "BRIDGES*" jump m_guard
 		udp dport VXLAN_PORT goto m_tunnelled
 		tcp flags == rst ct state invalid fib saddr type local drop

@@ -8,6 +8,7 @@ import msgspec
 
 from meshd.core.plan import names
 from meshd.core.plan.desired import BRIDGED_DRIVERS
+from meshd.core.plan.marks import GUARDED
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.errors import BadRequest
 from meshd.features.diagnose.facts import End, HexId, Seen
@@ -73,7 +74,7 @@ def with_observed_fwmarks(request: EvidenceRequest, host: str, seen: Mapping[str
     marks = {}
     for traffic, candidates in flows.items():
         by_stage = next((seen[name].marks for name in candidates if name in seen), {})
-        marks[traffic] = by_stage.get("leaves") or by_stage.get("routed", 0)
+        marks[traffic] = by_stage.get("leaves", 0) & ~GUARDED or by_stage.get("routed", 0)
     return msgspec.structs.replace(request, marks=marks)
 
 

@@ -208,7 +208,7 @@ dup to IPV saddr map @m_next_hopsV drop
 	}
 
 	chain m_last {
-		type filter hook postrouting priority 100000; policy accept;
+		type filter hook postrouting priority 99998; policy accept;
 		meta mark & BOTH_MARKS != 0 meta mark & SECOND_PASS != SECOND_PASS oifname "BRIDGES*" UNMARK \
 ct state untracked meta mark set meta priority map @m_entry_marksV meta priority set 0:0
 	}
