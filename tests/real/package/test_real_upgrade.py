@@ -200,7 +200,8 @@ def test_hosts_of_both_versions_join_by_each_others_tokens(lab: Lab, released: R
     token = released.begin(first, "init")["token"]
     second.json("join", token, *own(second))
     start(second)
-    released.begin(third, "join", second.json("token")["token"])
+    flags = [] if released.is_supported else ["--shared"]  # the first release knows no other kind
+    released.begin(third, "join", second.json("token", *flags)["token"])
     agree(lab.hosts)
 
 
