@@ -1,5 +1,6 @@
 """Published ports on a host with several interfaces: a second uplink, or a private and a public one."""
 
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -136,8 +137,9 @@ def test_private_port_answers_ipsec_clients_on_the_public_interface(lab1, privat
     state = f"ip xfrm state add {tunnel} spi 1000 aead 'rfc4106(gcm(aes))' 0x{'ab' * 20} 128"
     for ns in (host.ns, lab1.lan):
         stack.callback(sh, ns, "ip xfrm state flush; ip xfrm policy flush")
-    if host.run("sh", "-c", state).returncode:
-        pytest.skip("needs a kernel with ESP")
+    subprocess.run(["sh", "-c", "modprobe -qa esp4 gcm seqiv ctr aes ghash drbg"], check=False)
+    if refusal := host.run("sh", "-c", state).stderr.strip():
+        pytest.skip(f"needs a kernel with ESP: {refusal}")
     sh(host.ns, f"ip xfrm policy add src {gateway} dir fwd tmpl {tunnel}")
     sh(lab1.lan, f"{state}; ip xfrm policy add dst 10.99.0.1 dir out tmpl {tunnel}")
     assert ask(lab1.lan, *private_port)[1] == gateway

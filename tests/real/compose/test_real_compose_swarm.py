@@ -95,9 +95,8 @@ def test_the_warnings_name_real_collisions_and_their_advice_ends_them(shop):
 def test_the_guides_replacements_for_the_routing_mesh_and_the_stacks_names_work(shop):
     first, second = shop.hosts
     shop.follow(GUIDE[BESIDE] + GUIDE[PREPARE])
-    first.sh(
-        "cd /opt/shop; sed -i 's/^web = .*/web = \"host1\"/' placement.toml; echo 'web = true' >>placement.toml"
-    )
+    first.sh("sed -i 's/^web = .*/web = \"host1\"/' /opt/shop/placement.toml")
+    first.sh("echo 'web = \"publish-on=*\"' >>/opt/shop/placement.toml")
     alias = "    networks: {back: {aliases: [shop_api]}}"
     first.sh(f"sed -i '/^  api:/a\\{alias}' /opt/shop/compose.override.yaml")
     shop.follow(GUIDE[SWITCH], downtime=True)  # this also orders through host2
