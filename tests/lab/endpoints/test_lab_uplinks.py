@@ -133,13 +133,14 @@ def test_private_port_answers_ipsec_clients_on_the_public_interface(lab1, privat
     stack.callback(sh, lab1.lan, "ip route delete 10.99.0.1")
     assert ask(lab1.lan, *private_port) == "ConnectionRefusedError"
 
-    tunnel = f"src {gateway} dst {host.address} proto esp mode tunnel"
-    state = f"ip xfrm state add {tunnel} spi 1000 aead 'rfc4106(gcm(aes))' 0x{'ab' * 20} 128"
+    tunnel = f"src {gateway} dst {host.address} proto esp spi 1000 mode tunnel"
+    state = f"ip xfrm state add {tunnel} aead 'rfc4106(gcm(aes))' 0x{'ab' * 20} 128"
     for ns in (host.ns, lab1.lan):
         stack.callback(sh, ns, "ip xfrm state flush; ip xfrm policy flush")
     subprocess.run(["sh", "-c", "modprobe -qa esp4 gcm seqiv ctr aes ghash drbg"], check=False)
     if refusal := host.run("sh", "-c", state).stderr.strip():
-        pytest.skip(f"needs a kernel with ESP: {refusal}")
+        assert "argument" not in refusal
+        pytest.skip(f"needs a kernel with ESP and AES-GCM: {refusal}")
     sh(host.ns, f"ip xfrm policy add src {gateway} dir fwd tmpl {tunnel}")
     sh(lab1.lan, f"{state}; ip xfrm policy add dst 10.99.0.1 dir out tmpl {tunnel}")
     assert ask(lab1.lan, *private_port)[1] == gateway
