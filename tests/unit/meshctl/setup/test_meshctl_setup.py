@@ -498,7 +498,6 @@ INVITED = CARRIED._replace(operator="a" * 64, secret="b" * 64)
         (["--once"], True, 3600),
         (["--expires", "2h"], False, 7200),
         (["--once", "--expires", "0.2"], True, 1),
-        (["--expires", "0"], False, 0),
     ],
 )
 def test_a_token_for_one_host_or_for_a_time_is_an_invitation(daemon, meshctl, flags, once, seconds):
@@ -707,3 +706,8 @@ def test_join_reads_the_token_from_a_file_but_not_from_two_places(meshctl, tmp_p
     for wrong in ([str(file), encode(CARRIED)], [str(tmp_path / "missing")], [str(tmp_path)]):
         assert (meshctl(*line, *wrong).exit_code, (tmp_path / "etc").exists()) == (2, False)
     assert (meshctl(*line, str(file)).exit_code, names(tmp_path / "etc")) == (0, ["keyring", "meshd.toml"])
+
+
+def test_a_lifetime_of_zero_is_refused(daemon, meshctl):
+    result = meshctl("token", "--once", "--expires", "0")
+    assert (result.exit_code, result.stdout, daemon.requests) == (2, "", [])

@@ -9,7 +9,7 @@ import trio
 from meshd.runtimes.docker.helper import bindaddress
 from meshd.runtimes.docker.helper.bindaddress import OPTION
 from tests.support.world import World
-from tests.unit.runtimes.docker.dockerd import EP2, Engine, blue
+from tests.unit.runtimes.docker.dockerd import EP2, ROOT, Engine, blue
 
 FLAG = "--default-network-opt"
 
@@ -26,6 +26,8 @@ def dockerd(tmp_path, monkeypatch):
     process = tmp_path / str(os.getpid())
     process.mkdir()
     (process / "cwd").symlink_to(tmp_path)
+    if ROOT.pid != os.getpid():  # the engine's calls name the process that forked this worker
+        (tmp_path / str(ROOT.pid)).symlink_to(process)
 
     def start(text, *flags, encoding="utf-8"):
         (process / "cmdline").write_text("\0".join(["dockerd", *flags, ""]))
