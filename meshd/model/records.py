@@ -29,6 +29,7 @@ from meshd.model.hosts import (
 )
 from meshd.model.networks import Bridge, Confirmed, DockerNetwork, Grant, Network, Removed, Takeover
 from meshd.model.services import (
+    AppliedObject,
     Crashes,
     DataLocation,
     DnsRecord,
@@ -70,6 +71,7 @@ class Kind(enum.IntEnum):
     CLIENT_REMOVAL = 16  # states that a LOCAL_CLIENT was removed. id: the client's id; never deleted
     DATA_LOCATION = 17  # the host that has a Compose service's data. id: hash of project and service
     CRASHES = 18  # a host's crashed containers. id: host id
+    APPLIED = 19  # the files for `apply` that have listed an object. id: hash of the object's key
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
     ATTACHMENT = 34  # a local endpoint's network namespace and devices. id: endpoint id
@@ -174,6 +176,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.CLIENT_REMOVAL: KindSpec(ClientRemoval),  # not signed: it grants nothing
     Kind.DATA_LOCATION: KindSpec(DataLocation, DataLocation, signed=True),
     Kind.CRASHES: KindSpec(Crashes),  # not signed: it only raises alarms
+    Kind.APPLIED: KindSpec(AppliedObject, AppliedObject),  # not signed: it grants nothing
     Kind.ADMISSION: KindSpec(Admission, signed=True, restorable=False),
     Kind.FORGOTTEN: KindSpec(Forgotten, signed=True, once_unsigned=True),
     Kind.RING_KEY: KindSpec(RingKeyFacts, signed=True, once_unsigned=True, restorable=False),

@@ -119,6 +119,19 @@ class RuleHistory(Extensible, frozen=True, array_like=True, gc=False):
     seen: Seen
 
 
+APPLIED_FILES_MAX = 3
+
+
+class AppliedObject(Extensible, frozen=True, array_like=True, gc=False):
+    """The files for `meshctl apply` that have listed an object (apply/ownership.py)."""
+
+    network: Short  # the network's name; "" for a DNS name
+    kind: Short  # such as "rule"; "" for the network itself
+    name: Short
+    files: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)]  # their paths, the newest first
+    host: Annotated[bytes, msgspec.Meta(max_length=ID_BYTES)] = b""  # the host of a `bridge` network
+
+
 class Replaced(Extensible, frozen=True, array_like=True, gc=False):
     """An edit that has lost to a concurrent one, kept to tell the operator. Never leaves this host."""
 

@@ -6,7 +6,7 @@ _APPLY, _EXPORT = ROUTES
 
 
 async def apply(host, text, **flags):
-    request = ApplyRequest(text.encode(), **flags)
+    request = ApplyRequest(text.encode(), **{"path": "/srv/mesh.toml", **flags})
     return await _APPLY.handler(*_APPLY.dependencies(host.features.apply), None, request)
 
 

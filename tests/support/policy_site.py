@@ -72,4 +72,4 @@ class PolicySite(Site):
 
 def file(content, **flags):
     raw = content if isinstance(content, bytes) else content.encode()
-    return {"content": base64.b64encode(raw).decode(), **flags}
+    return {"content": base64.b64encode(raw).decode(), "path": "/srv/mesh.toml", **flags}

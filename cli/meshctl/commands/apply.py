@@ -2,6 +2,7 @@
 
 import base64
 import io
+import os
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import click
 
 from meshctl.client import Client
-from meshctl.errors import Failed, os_error_text
+from meshctl.errors import Failed, WrongUsage, os_error_text
 from meshctl.output import Invocation, write
 from meshctl.params import reject_repeated_option
 from meshctl.report import warn
@@ -33,20 +34,55 @@ MARKS = {"add": "+", "change": "~", "remove": "-"}
 @click.option(
     "--dry-run", is_flag=True, help="Show the changes and run the file's tests, but change nothing."
 )
-@click.option("--prune", is_flag=True, help="Also remove everything that the file does not mention.")
+@click.option(
+    "--prune",
+    is_flag=True,
+    help="Remove everything in the cluster that the file does not mention, even networks and isolations.",
+)
+@click.option(
+    "--remove-extra",
+    is_flag=True,
+    help="Remove objects that may have been deleted from the file, instead of refusing.",
+)
+@click.option(
+    "--keep-extra",
+    is_flag=True,
+    help="Keep objects that may have been deleted from the file, instead of refusing.",
+)
 @click.pass_obj
-def apply(invocation: Invocation, file: str, dry_run: bool, prune: bool) -> None:
+def apply(
+    invocation: Invocation, file: str, dry_run: bool, prune: bool, remove_extra: bool, keep_extra: bool
+) -> None:
     """Make the cluster's networks, services, clients, DNS records and policy match a file.
 
     The command prints the differences. If the file has an error or one of its tests fails, nothing is
     changed. docs/guides/apply.md describes the format, and `meshctl export` writes it.
+
+    A rule, service, client or DNS name that you delete from the file is removed from the cluster. If meshd
+    cannot tell whether such an object came from this file, the command lists it and changes nothing.
     """
-    name = "standard input" if file == "-" else escape_unprintable(file.encode(errors="replace").decode())
+    if remove_extra and keep_extra:
+        raise WrongUsage("--remove-extra cannot be combined with --keep-extra")
+    name = "standard input" if file == "-" else _printable(file)
     content = base64.b64encode(_read(file, name)).decode()
     body = {"name": name[-255:], "content": content, "dry_run": dry_run, "prune": prune}
+    body["path"] = _printable(_lasting_path(file))[-255:]
+    if remove_extra or keep_extra:
+        body["extra"] = "keep" if keep_extra else "remove"
     result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body)[1]
     warn(*result["warnings"])
     invocation.emit(result, lambda: _change_lines(result))
+
+
+def _printable(path: str) -> str:
+    return escape_unprintable(path.encode(errors="replace").decode())
+
+
+def _lasting_path(file: str) -> str:
+    """Return the path by which the daemon recognises the file next time, or "" for a pipe."""
+    path = os.path.abspath(file)
+    is_descriptor = path.startswith(("/dev/stdin", "/dev/fd/", "/proc/"))
+    return "" if file == "-" or is_descriptor or not os.path.isfile(path) else path
 
 
 def _read(path: str, name: str) -> bytes:

@@ -11,8 +11,11 @@ from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.features.apply import tables
 from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.ownership import PIPE, ExtraChoice, Ownership
 from meshd.features.apply.section import ApplyStage, Difference, ManifestRunState
 from meshd.features.apply.tables import UNCHANGED, TomlTable
+from meshd.model import Short
+from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.http.route import RequestContext, Route
 
@@ -21,16 +24,22 @@ WAIT_S = 300.0  # the limit on waiting for `apply` on other hosts, which is half
 ATTEMPTS = 8
 _TOO_LARGE = f"is larger than {APPLY_FILE_MAX_BYTES >> 20} MiB"
 
-NewRun = Callable[[bool], Awaitable[ManifestRunState]]  # the argument is ``prune``
+NewRun = Callable[[Ownership, bool], Awaitable[ManifestRunState]]  # the second argument is ``prune``
 
 
 class ApplyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A TOML file, in base64. ``name`` is what error messages call it."""
+    """A TOML file, in base64. ``name`` is what error messages call it.
+
+    ``path`` identifies the file: an object that is deleted from the file with this path is removed.
+    ``extra`` says what to do with objects that the file lacks, if their origin is in doubt.
+    """
 
     content: bytes
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] = "mesh.toml"
     dry_run: bool = False
     prune: bool = False
+    path: Short = PIPE
+    extra: ExtraChoice = "refuse"
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -50,16 +59,29 @@ class Exported(msgspec.Struct, frozen=True):
 
 
 async def _apply_file(
-    new_run: NewRun, cluster_lock: ClusterLock, edit_lock: trio.Lock, call: RequestContext, body: ApplyRequest
+    cluster: Cluster,
+    new_run: NewRun,
+    cluster_lock: ClusterLock,
+    edit_lock: trio.Lock,
+    call: RequestContext,
+    body: ApplyRequest,
 ) -> Applied:
     """Make the networks, services, clients, DNS records and policy match a file."""
-    run = await new_run(body.prune)
+    if body.prune and body.extra == "keep":
+        raise BadRequest(f"--prune cannot be combined with --keep-extra{UNCHANGED}", "omit one of them")
+
+    async def start() -> ManifestRunState:
+        return await new_run(
+            Ownership(cluster, body.path, "remove" if body.prune else body.extra), body.prune
+        )
+
+    run = await start()
     top = await trio.to_thread.run_sync(_read, run, body)
     async with nullcontext() if body.dry_run else cluster_lock.held("apply", WAIT_S), edit_lock:
         await _plan_changes(run, top)
-        warnings = [*run.warnings]
+        warnings = [*run.warnings, *run.ownership.warnings]
         if not body.dry_run:
-            warnings += await _execute_with_retry(new_run, run, body)
+            warnings += await _execute_with_retry(start, run, body)
     if not top.values:
         warnings.append(f"{body.name} is empty")
     return Applied(
@@ -85,41 +107,47 @@ async def _plan_changes(run: ManifestRunState, top: TomlTable) -> None:
     if run.prune and not top.values:
         what = f"{top.source.name}: the file is empty, so --prune would remove everything{UNCHANGED}"
         raise Conflict(what, f"to do that, write: version = {FORMAT}")
+    run.ownership.load()
     for section in run.sections:
         await section.fetch()
     for section in run.sections:
         section.load()
     for section in run.sections:
         await section.compare(top.source)
+    run.ownership.check(top.source.name)
     for section in run.sections:
         await section.check(top.source)
 
 
-async def _execute_with_retry(new_run: NewRun, run: ManifestRunState, body: ApplyRequest) -> list[str]:
+async def _execute_with_retry(
+    start: Callable[[], Awaitable[ManifestRunState]], run: ManifestRunState, body: ApplyRequest
+) -> list[str]:
     """Make the changes, and plan again if a concurrent command got in their way. Return warnings."""
     attempts = 0
-    while changes := run.differences():
+    while True:
+        changes = run.differences()
         try:
             return await _execute_changes(run)
         except (Conflict, NotFound) as error:
             attempts += 1
             try:
-                run = await new_run(body.prune)
+                run = await start()
                 await _plan_changes(run, await trio.to_thread.run_sync(_read, run, body))
             except MeshdError:
                 raise error from None  # only this error says that the file was applied in part
             if attempts == ATTEMPTS or run.differences() == changes:
                 raise
-    return []
 
 
 async def _execute_changes(run: ManifestRunState) -> list[str]:
     """Make the changes, and return their warnings. If it raises MeshdError, some may have been made."""
     run.warnings.clear()
-    steps = [section.steps() for section in run.sections]
+    steps = [section.steps() for section in run.sections] if run.differences() else []
     try:
+        await run.rollout.commit(run.ownership.records_before_changes())
         for step in (each[stage] for stage in ApplyStage for each in steps if stage in each):
             await step()
+        await run.rollout.commit(run.ownership.records_after_changes())
     except MeshdError as error:
         error.what = f"{error.cause}; the file may have been applied in part"
         error.partial = True
@@ -129,9 +157,11 @@ async def _execute_changes(run: ManifestRunState) -> list[str]:
     return [*dict.fromkeys(run.warnings), *run.rollout.warnings()]
 
 
-async def _export_file(new_run: NewRun, edit_lock: trio.Lock, call: RequestContext) -> Exported:
+async def _export_file(
+    cluster: Cluster, new_run: NewRun, edit_lock: trio.Lock, call: RequestContext
+) -> Exported:
     """Write the networks, services, clients, DNS records and policy as a file."""
-    run = await new_run(False)
+    run = await new_run(Ownership(cluster), False)
     output = TomlWriter()
     for section in run.sections:
         await section.fetch()

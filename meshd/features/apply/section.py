@@ -11,6 +11,7 @@ from meshd.model import Item
 
 if TYPE_CHECKING:
     from meshd.features.apply.output import TomlWriter
+    from meshd.features.apply.ownership import Ownership
     from meshd.features.apply.tables import SourceFile, TomlTable
 
 S = TypeVar("S", bound="Section")
@@ -62,9 +63,10 @@ class PropagationWaiter(Protocol):
 class ManifestRunState:
     """The state that the sections share during one export, or one attempt to apply a file."""
 
-    def __init__(self, rollout: PropagationWaiter, *, prune: bool) -> None:
+    def __init__(self, rollout: PropagationWaiter, ownership: "Ownership", *, prune: bool) -> None:
         self.rollout = rollout
-        self.prune = prune  # objects that the file does not have are to be removed
+        self.ownership = ownership  # decides about the objects that the file does not have, without ``prune``
+        self.prune = prune  # all objects that the file does not have are to be removed
         self.sections: list[Section] = []
         self.warnings: list[str] = []
         self.tests_passed = 0

@@ -76,6 +76,11 @@ async def list_local_clients(ctx: ClientContext, _request: EmptyShape) -> list[C
 
 async def list_all(ctx: ClientContext) -> list[ClientShape]:
     """List all clients. Those of a host that does not answer are known only by their endpoints."""
+    return (await list_with_errors(ctx))[0]
+
+
+async def list_with_errors(ctx: ClientContext) -> tuple[list[ClientShape], dict[str, str]]:
+    """List all clients, and the error of each host that has not answered, by the host's name."""
     cluster = ctx.cluster
     answers, errors = await queries.query_live_hosts(
         cluster, cluster.members.keys() - cluster.gone(), LIST, NOTHING
@@ -92,4 +97,5 @@ async def list_all(ctx: ClientContext) -> list[ClientShape]:
                         endpoint.name, network, cluster.host_name(host), ips, labels, "unknown", error
                     )
                 )
-    return sorted(found, key=lambda each: (each.network, each.name, each.host))
+    found.sort(key=lambda each: (each.network, each.name, each.host))
+    return found, {cluster.host_name(host): error for host, error in errors.items()}

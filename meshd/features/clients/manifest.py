@@ -15,6 +15,7 @@ from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.apply.lines import Place
 from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.ownership import ObjectKey
 from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.clients import add, listing, removal
@@ -45,6 +46,8 @@ class ClientSection(Section):
         self._networks = run.section(NetworkSection)
         self._wanted: dict[tuple[str, str], WantedClient] = {}  # by network and lower-case name
         self._needs_list = True  # listing the clients takes a query to each of their hosts
+        self._present: list[ClientShape] = []
+        self._silent: dict[str, str] = {}  # the errors of the hosts that have not listed their clients
         self._add: list[WantedClient] = []
         self._remove: list[ClientShape] = []
 
@@ -56,10 +59,12 @@ class ClientSection(Section):
                     raise table.error(
                         f"client {name} appears twice, because case does not matter in its name"
                     )
+                self._run.ownership.listed.add(_object_key(network, name, client.host))
         self._needs_list = bool(self._wanted) or self._run.prune
 
     async def fetch(self) -> None:
-        self._present = await listing.list_all(self._ctx) if self._needs_list else []
+        if self._needs_list or self._run.ownership.may_remove("client"):
+            self._present, self._silent = await listing.list_with_errors(self._ctx)
 
     def load(self) -> None:
         self._targets = dict(self._networks.targets)  # by their present names, which the file may restore
@@ -71,13 +76,12 @@ class ClientSection(Section):
             if client := self._wanted.get(_network_and_name(shape)):
                 with source.at(*client.place):
                     run.warnings += _check_settings_match(client, shape)
-            elif run.prune and shape.state == "unknown":
-                with source.at():
-                    what = f"--prune cannot remove client {shape.network}/{shape.name}: {shape.problem}"
-                    hint = f"try again when meshd answers on {shape.host}; if that host is permanently off"
-                    raise Unavailable(what, f"{hint}: {shell.forget_host_command(shape.host)}")
-            elif run.prune:
+            elif run.prune or run.ownership.removes(
+                _object_key(shape.network, shape.name, shape.host),
+                f"client {shape.network}/{shape.name}: on {shape.host}",
+            ):
                 self._remove.append(shape)
+        self._check_hosts_answer(source)
         hosts = {cluster.host_name(host) for host in cluster.members.keys() - cluster.gone()}
         for key in sorted(self._wanted.keys() - map(_network_and_name, self._present)):
             place, host, request = client = self._wanted[key]
@@ -95,6 +99,22 @@ class ClientSection(Section):
                 for id_, endpoint in target.endpoints.items():
                     if (endpoint.ifname, endpoint.name) == (CLIENT_IFNAME, shape.name):
                         target.departing.add(id_)
+
+    def _check_hosts_answer(self, source: SourceFile) -> None:
+        """Raise Unavailable if a client is to be removed from a host that does not answer."""
+        ending = {_object_key(each.network, each.name, each.host) for each in self._remove}
+        # A silent host's client may have no endpoint, and then only the file's earlier version shows it.
+        present = {_object_key(each.network, each.name, each.host) for each in self._present}
+        ending.update(
+            key for key in self._run.ownership.deleted() if key.kind == "client" and key not in present
+        )
+        for key in sorted(ending):
+            name, _, host = key.name.partition("@")
+            if host in self._silent:
+                with source.at():
+                    what = f"client {key.network}/{name} cannot be removed: {self._silent[host]}"
+                    hint = f"try again when meshd answers on {host}; if that host is permanently off"
+                    raise Unavailable(what, f"{hint}: {shell.forget_host_command(host)}")
 
     async def check(self, source: SourceFile) -> None:
         """The new clients' networks, names and ports must be usable."""
@@ -141,6 +161,10 @@ class ClientSection(Section):
                     ("network", each.network, "client", each.name),
                     {"host": each.host, "public_key": each.public_key, "port": each.port, "labels": pairs},
                 )
+
+
+def _object_key(network: str, name: str, host: str) -> ObjectKey:
+    return ObjectKey(network, "client", f"{name.lower()}@{host[:80]}")
 
 
 def _network_and_name(shape: ClientShape) -> tuple[str, str]:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.ownership import DNS_TABLE, ObjectKey
 from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.dns import records
@@ -23,19 +24,26 @@ class DnsSection(Section):
 
     def read(self, top: TomlTable) -> None:
         self._wanted = set(_parse_dns_table(top.table("dns"), ""))
+        self._run.ownership.listed.update(ObjectKey("", "dns", name) for name, _ in self._wanted)
+        if "dns" in top.values:
+            self._run.ownership.listed.add(DNS_TABLE)
 
     def load(self) -> None:
         self._present = dict(self._static_names)
 
     async def compare(self, source: SourceFile) -> None:
         names = {name for name, _ in self._wanted}
+        names |= {name for name in self._present.keys() - names if self._removes(name)}
         present = {(name, ip) for name, ips in self._present.items() for ip in ips}
         self._add = sorted(self._wanted - present)
-        self._remove = sorted(each for each in present - self._wanted if self._run.prune or each[0] in names)
+        self._remove = sorted(each for each in present - self._wanted if each[0] in names)
         for name, ip in self._add:
             self._run.report("add", "dns", name, text_ip(ip))
         for name, ip in self._remove:
             self._run.report("remove", "dns", name, text_ip(ip))
+
+    def _removes(self, name: str) -> bool:
+        return self._run.prune or self._run.ownership.removes(ObjectKey("", "dns", name), f"dns {name}")
 
     def steps(self) -> Steps:
         return {ApplyStage.PUBLISH: self._write}

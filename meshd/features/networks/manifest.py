@@ -25,6 +25,7 @@ from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, che
 from meshd.core.state.networks.subnets import choose_gateways, parse_prefix, parse_subnets
 from meshd.errors import Conflict
 from meshd.features.apply.output import FALSE, TomlWriter
+from meshd.features.apply.ownership import ObjectKey
 from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.networks import adopted, cleartext, networks, removal
@@ -95,6 +96,9 @@ class NetworkSection(Section):
         for name, table in top.named("network"):
             table.check_keys(*KEYS, *self._run.keys_under("network"))
             self._wanted[name] = _parse_network_table(name, table)
+            self._run.ownership.listed.add(ObjectKey(name))
+            if self._wanted[name].driver == "bridge":
+                self._run.ownership.bridges.add(name)
 
     def load(self) -> None:
         cluster = self._cluster
@@ -112,6 +116,8 @@ class NetworkSection(Section):
                 self._match_adopted_network(request)
         for name, target in targets.items():
             target.remove = target.prune and name not in self._wanted and name not in BUILTIN_NAMES
+            if not (target.prune or name in self._wanted) and self._run.ownership.was_listed(ObjectKey(name)):
+                self._run.warnings.append(f"network {name} stays, because only --prune removes networks")
         leaving = {target.id for target in targets.values() if target.remove}
         claims = NetworkResourceIndex(
             (id_, network) for id_, network in cluster.claims.items() if id_ not in leaving

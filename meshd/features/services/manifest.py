@@ -10,6 +10,7 @@ from meshd.core.plan.publish import PortIndex
 from meshd.core.state.networks.request import KIND_OF_DRIVER
 from meshd.errors import BadRequest, Conflict
 from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.ownership import ObjectKey
 from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.networks.manifest import NetworkSection, NetworkTarget
@@ -20,7 +21,7 @@ from meshd.features.services.manage import ChangeReason
 from meshd.features.services.model import labelspec, lanspec, spec
 from meshd.features.services.model.spec import PORTS_MAX, ServiceRequest, ServiceUpdate, Settings
 from meshd.features.services.model.table import service_id
-from meshd.model import Item, Kind, NetworkId, Version
+from meshd.model import Item, Kind, NetworkId, Service, Version
 
 KEYS = ("select", "ports", "publish", "check", "affinity", "spread", "https", "lan_addresses")
 SETTING_KEYS = {"selector": "select", "published": "publish"}  # the settings that the file names differently
@@ -55,6 +56,8 @@ class ServiceSection(Section):
 
     def read(self, top: TomlTable) -> None:
         self.wanted = {name: _parse_services(table) for name, table in top.named("network")}
+        for network, services in self.wanted.items():
+            self._run.ownership.listed.update(ObjectKey(network, "service", name) for name in services)
 
     def load(self) -> None:
         table = self._ctx.service_table
@@ -68,8 +71,9 @@ class ServiceSection(Section):
             after = {}
             for id_, each in self._present.get(target.id, {}).items():
                 now[each.name] = spec.settings_of(each)
-                if not target.remove and (not target.prune or id_ in self._declared):
-                    after[each.name] = now[each.name]
+                unlisted = not target.remove and each.name not in self.wanted.get(network, {})
+                if unlisted and (kept := self._settings_to_keep(target, id_, each)):
+                    after[each.name] = kept
             for name, settings in self.wanted.get(network, {}).items():
                 with source.at("network", network, "service", name):
                     spec.check_network_supports(target.network, settings)
@@ -86,6 +90,24 @@ class ServiceSection(Section):
                     detail = _describe_settings_change(old, new)
                     self._run.report("change" if old else "add", "service", path, detail, group=network)
         self._check_distinct_ports(source)
+
+    def _settings_to_keep(self, target: NetworkTarget, id_: bytes, service: Service) -> Settings | None:
+        """Return the settings of a service that the file lacks, or None if it is to be removed."""
+        network = target.network.name
+        settings = spec.settings_of(service)
+        declared = id_ in self._declared
+        if target.prune and not declared:
+            return None
+        if labelspec.is_managed_by_label(service) or not self._run.ownership.removes(
+            ObjectKey(network, "service", service.name),
+            f"service {network}/{service.name}: {_describe_settings_change(None, settings)}",
+            from_containers=declared,
+        ):
+            return settings
+        if declared and service.label:  # undo only the file's changes
+            with suppress(BadRequest):
+                return labelspec.parse(service.label, "").settings
+        return None
 
     def _check_distinct_ports(self, source: SourceFile) -> None:
         """Raise BadRequest if two services would publish the same port."""

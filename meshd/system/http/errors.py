@@ -12,6 +12,7 @@ STATUS: dict[str, int] = {
     "method": 405,
     "timeout": 408,
     "conflict": 409,
+    "extra-objects": 409,
     "old-version": 409,
     "test-failed": 409,
     "unenforceable": 409,

@@ -112,6 +112,10 @@ def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, 
     assert "fine: web reaches service sql" in run(first, "trace web sql")
     assert "--from app=cache --to app=db --port 80" in run(first, "trace cache sql", 1)
 
+    file.write_text(re.sub("allow = .*", "", text))
+    assert run(lab3.hosts[1], f"apply -f {file}").endswith("1 test passed; 1 change made\n")
+    assert asked(web.ns, ("tcp", address, 5432), seconds=0.3) == [DROPPED]
+
     file.write_text(text.replace('"web"', f'"{LAN_V4}"'))
     assert f"error: {file}:7: " in run(first, f"apply -f {file}", 1)
     file.write_text(run(lab3.hosts[2], "export") + "#" * (2 << 20))  # larger than any other request may be

@@ -67,7 +67,7 @@ class Command(NamedTuple):
 
 
 def apply(client: Client, text: str) -> object:
-    return client.post("apply", body={"content": base64.b64encode(text.encode()).decode()})
+    return client.post("apply", body={"content": base64.b64encode(text.encode()).decode(), "extra": "keep"})
 
 
 def key_of(entry) -> tuple[str, ...]:

@@ -53,6 +53,7 @@ from meshd.messages import (
 from meshd.model import (
     NO_PARENT,
     Admission,
+    AppliedObject,
     Attachment,
     Bridge,
     BridgePort,
@@ -208,6 +209,8 @@ ITEMS: dict[str, Item] = {
         Kind.LAN_CLAIMS, A, Version(0, 9, A), LanClaims((LanClaim(V4, b"holder", 2, True, False, True, False, 7, B), LanClaim(V6, answer=b"answer", unanswered=True, trouble="why")))
     ),
     "data-location": Item(Kind.DATA_LOCATION, b"\x9d" * 16, Version(5, 1, A), DataLocation("shop", "db", B, "host2", b"\2" * 6, (RecordedMount("/data", "./db", "/opt/shop/db", 3, 4, True, "a", True),), "/opt/shop", b"p" * 96)),
+    "applied": Item(Kind.APPLIED, b"\xa7" * 16, Version(0, 7, A), AppliedObject("shop", "service", "web", ("/srv/mesh.toml", ""), B)),
+    "applied-removed": Item(Kind.APPLIED, b"\xa8" * 16, Version(0, 8, A), AppliedObject("", "dns", "nas", ()), dead=True),
     "data-location-removed": Item(Kind.DATA_LOCATION, b"\x9e" * 16, Version(6, 0, A), DataLocation("shop", "db", B, "host2", b"", ()), dead=True),
     "crashes": Item(Kind.CRASHES, A, Version(0, 9, A), Crashes((Crash("d" * 64, "db", "exit code 1", 5), Crash("a" * 64, "api", "exit code 2", 0, 20, True, "shop/api")), ("shop/web",))),
     "client-removal": Item(Kind.CLIENT_REMOVAL, b"\x7d" * 16, Version(0, 0, A), ClientRemoval(NET)),

@@ -7,8 +7,10 @@ from operator import attrgetter
 import msgspec
 import trio
 
+from meshd import shell
 from meshd.errors import BadRequest
 from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.ownership import ObjectKey
 from meshd.features.apply.section import Action, ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.networks.manifest import NetworkSection, NetworkTarget
@@ -67,16 +69,52 @@ class PolicySection(Section):
     def _compare(self, source: SourceFile) -> None:
         """Runs in a thread, because thousands of rules would stall gossip. It reads only the snapshots."""
         for name, change in self._services.changes.items():
-            old = new = self._before.setdefault(change.target.id, State())
+            old = self._before.setdefault(change.target.id, State())
             if name in self._wanted:
-                new = self._after[name] = _desired_policy(source, self._wanted[name], change, old)
-            elif change.target.prune:
+                new = _listed_policy(source, self._wanted[name], change, old)
+            else:
                 new = State(services={key: each for key, each in old.services.items() if key in change.after})
+            entries: list[records.Entry] = [*new.isolations.values(), *new.rules.values()]
+            self._run.ownership.listed.update(_object_key(name, each) for each in entries)
+            if not change.target.prune:
+                new = self._with_kept_entries(name, old, new)
+            if name in self._wanted:
+                with source.at("network", name, "allow"):
+                    requests.check_policy_limits(name, len(new.rules), len(new.isolations))
+            self._after[name] = new
             self._report(name, old, new)
             if not change.target.remove:
                 steps = order(old, new)
+                temporary = (
+                    each for each in steps.before[0].add if records.record_id_of(each) not in new.rules
+                )
+                self._run.ownership.removing.update(_object_key(name, each) for each in temporary)
                 self._orders.append((change.target, steps))
                 change.same_policy = not any(step.add or step.remove for step in steps.before + steps.after)
+
+    def _with_kept_entries(self, network: str, old: State, listed: State) -> State:
+        """Add the existing entries that stay without --prune: every isolation, and others' rules."""
+        ownership = self._run.ownership
+        isolations = dict(listed.isolations)
+        for id_, each in old.isolations.items():
+            if listed.isolations.keys().isdisjoint(
+                (id_, records.record_id_of(requests.with_audit_toggled(each)))
+            ):
+                isolations[id_] = each
+                if ownership.was_listed(_object_key(network, each)):
+                    self._run.warnings.append(
+                        f"isolation {network}: {requests.describe_entry(each)} stays; to lift it, run: "
+                        + shell.meshctl("policy", "rm", id_.hex()[:8])
+                    )
+        kept = {
+            id_: rule
+            for id_, rule in old.rules.items()
+            if id_ not in listed.rules
+            and not ownership.removes(
+                _object_key(network, rule), f"rule {network}: {requests.describe_entry(rule)}"
+            )
+        }
+        return State(isolations, {**kept, **listed.rules}, listed.services)
 
     def _report(self, name: str, old: State, new: State) -> None:
         def report(action: Action, entry: records.Entry) -> None:
@@ -154,14 +192,17 @@ class PolicySection(Section):
         return twins.duplicate_name_warnings(self._ctx.cluster, self._ctx.service_table, self._ctx.policies)
 
 
-def _desired_policy(
+def _object_key(network: str, entry: records.Entry) -> ObjectKey:
+    return ObjectKey(network, records.entry_type_name(entry), records.id_on_network(entry, b"").hex())
+
+
+def _listed_policy(
     source: SourceFile, wanted: DeclaredPolicy, change: NetworkServiceChanges, old: State
 ) -> State:
-    """Return the policy of a network that the file describes. Raises BadRequest, Conflict."""
+    """Return the isolations and rules that the file lists for a network. Raises BadRequest, Conflict."""
     target = change.target
     network = change.target.network
     services = change.after
-    kept = State() if target.prune else old
     known = old.services
     meanings = {
         name: policy_service(name, services[name], known[name].ips if name in known else ())
@@ -178,21 +219,12 @@ def _desired_policy(
                 if isolations.setdefault(records.record_id_of(each), each) != each:
                     what = f"{each.selector} is isolated twice, with and without reject"
                     raise BadRequest(what, "delete one of the two entries")
-    isolations |= {
-        id_: each
-        for id_, each in kept.isolations.items()
-        if id_ not in isolations and records.record_id_of(requests.with_audit_toggled(each)) not in isolations
-    }
     asked = (msgspec.structs.replace(rule, network=target.id) for rule in wanted.rules)
     rules = [spelling.resolve_requested_rule(rule, old.rules, services) for rule in asked]
-    policy = State(
-        isolations, {**kept.rules, **{records.record_id_of(rule): rule for rule in rules}}, meanings
-    )
-    with source.at("network", network.name, "allow"):
-        if rules:
+    if rules:
+        with source.at("network", network.name, "allow"):
             requests.check_enforceable(network)
-        requests.check_policy_limits(network.name, len(policy.rules), len(isolations))
-    return policy
+    return State(isolations, {records.record_id_of(rule): rule for rule in rules}, meanings)
 
 
 def _export_isolation(isolation: Isolation, policy: State) -> dict[str, object]:

@@ -185,11 +185,11 @@ async def test_an_export_that_exceeds_a_limit_says_so(site, monkeypatch):
     assert "shop has 2 rules" in (await site.ok("GET", "export"))["warnings"][0]
 
 
-async def test_only_prune_removes_what_the_file_does_not_mention(site):
+async def test_prune_removes_everything_that_the_file_does_not_mention(site):
     await site.apply(
-        EXAMPLE + BLUE + "labels.a = 'b'\nisolate = {}\nallow = {from='a', to='b'}\nservice.a.ports = 1"
+        EXAMPLE + BLUE + "labels.a = 'b'\nisolate = {}\nallow = {from='a', to='b'}\nservice.a.ports = 1",
+        path="/srv/other.toml",
     )
-    assert not changes(await site.apply(BLUE))
     assert changes(await site.apply(BLUE, prune=True)) == [
         ("change", "network", "blue"), ("remove", "service", "blue/a"), ("remove", "isolation", "blue"), ("remove", "rule", "blue"),
         ("remove", "service", "shop/web"), ("remove", "isolation", "shop"), ("remove", "rule", "shop"), ("remove", "rule", "shop"),

@@ -310,9 +310,35 @@ async def test_apply_adds_a_client_on_its_own_host_and_an_export_changes_nothing
         assert (again.changes, again.warnings) == ([], [])
 
 
-async def test_only_prune_removes_a_client_and_then_its_network_too(site):
+async def test_a_client_that_is_deleted_from_the_file_is_removed_from_any_host_and_others_stay(site):
+    await site.apply(entry())
+    await site.add("phone")
+    assert changes(await site.apply("[network.blue]", site.two)) == [("remove", "client", "blue/laptop")]
+    assert [each.name for each in await listing.list_all(site.remote)] == ["phone"]
+
+
+async def test_a_files_first_run_asks_about_a_client_that_it_lacks(site):
     await site.add()
-    assert changes(await site.apply("[network.blue]", site.two)) == []
+    with pytest.raises(Conflict) as caught:
+        await site.apply("[network.blue]", site.two)
+    assert caught.value.lines == ["client blue/laptop: on host1"]
+    await site.apply("[network.blue]", site.two, extra="remove")
+    assert site.has_nothing
+
+
+async def test_a_deleted_client_is_not_forgotten_while_its_host_is_off_and_it_has_no_endpoint(site):
+    await site.apply(entry())
+    site.helper_runs = False
+    await site.reboot()
+    site.world.down.add(site.one.me)
+    with pytest.raises(Unavailable, match="client blue/laptop cannot be removed: host host1 is down"):
+        await site.apply("[network.blue]", site.two)
+    site.world.down.clear()
+    assert changes(await site.apply("[network.blue]", site.two)) == [("remove", "client", "blue/laptop")]
+
+
+async def test_prune_removes_a_client_and_then_its_network_too(site):
+    await site.add()
     for dry_run in (True, False):
         assert changes(await site.apply("version = 1", site.two, prune=True, dry_run=dry_run)) == [
             ("remove", "network", "blue"),
@@ -340,7 +366,7 @@ async def test_apply_refuses_a_wrong_client_before_it_changes_anything(site, tex
     await attach(site.one, AttachRequest("blue", Netns(1), name="web"))
     written = len(site.one.disk.batches)
     with pytest.raises(MeshdError, match=f"mesh.toml:.*{words}.*nothing was changed"):
-        await site.apply(f"[network.green]\n{text}")
+        await site.apply(f"[network.green]\n{text}", extra="keep")
     assert len(site.one.disk.batches) == written
 
 
@@ -349,5 +375,5 @@ async def test_export_and_apply_say_that_a_clients_host_does_not_answer(site):
     site.world.down.add(site.one.me)
     assert (await site.export()).warnings == ["the file lacks client blue/laptop: host host1 is down"]
     assert "were not compared" in (await site.apply(entry(), site.two, prune=True)).warnings[0]
-    with pytest.raises(Unavailable, match=r"cannot remove client blue/laptop.*nothing was changed"):
+    with pytest.raises(Unavailable, match=r"client blue/laptop cannot be removed.*nothing was changed"):
         await site.apply("[network.blue]", site.two, prune=True)

@@ -34,6 +34,7 @@ def test_suggest_prints_each_command_once_for_the_filtered_flows(daemon, meshctl
         "policy test a b --port 1 --port 2",
         "policy denied --suggest -q",
         "apply -f a -f b",
+        "apply -f a --keep-extra --remove-extra",
     ],
 )
 def test_an_option_that_would_be_ignored_is_refused(daemon, meshctl, line):
@@ -49,6 +50,18 @@ def test_apply_sends_nothing_if_the_file_is_missing_or_too_large(daemon, meshctl
     assert apply.FILE_MAX_BYTES == APPLY_FILE_MAX_BYTES
     assert "is larger than" in meshctl("apply", "-f", str(file)).stderr
     assert not daemon.asked()
+
+
+def test_apply_identifies_a_file_by_its_absolute_path_and_a_pipe_by_none(
+    daemon, meshctl, tmp_path, monkeypatch
+):
+    daemon.answers["POST /v1/apply"] = 200, {"changes": [], "tests": 0, "dry_run": False, "warnings": []}
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mesh.toml").write_text("version = 1")
+    with open("mesh.toml") as opened:
+        for name in ("./mesh.toml", "-", f"/dev/fd/{opened.fileno()}"):
+            assert meshctl("apply", "-f", name).exit_code == 0
+    assert [each.body["path"] for each in daemon.requests] == [str(tmp_path / "mesh.toml"), "", ""]
 
 
 def test_suggest_says_what_it_leaves_out_and_since_hides_old_flows(daemon, meshctl):

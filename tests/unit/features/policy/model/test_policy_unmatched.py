@@ -41,7 +41,7 @@ async def test_apply_reports_a_service_whose_labels_match_nothing(site):
     "selector", ["db", "name:db", "app=db", "sql", "*", "outside", "host", "192.0.2.0/24"]
 )
 async def test_a_selector_that_matches_is_not_reported(site, selector):
-    assert not (await site.apply(BLUE + f"allow = {{from='{selector}', to='web'}}"))["warnings"]
+    assert not (await site.apply(BLUE + SERVICES + f"allow = {{from='{selector}', to='web'}}"))["warnings"]
     await site.isolate()
     assert not (await site.allow(selector, "cache"))["notes"]
 

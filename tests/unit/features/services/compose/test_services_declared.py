@@ -511,6 +511,26 @@ async def test_a_port_stays_open_on_its_hosts_if_it_is_taken_on_a_new_one(site):
     assert "taken on host2" in site.alarm(host=site.two)
 
 
+@pytest.mark.parametrize("label_first", [True, False])
+@pytest.mark.parametrize("prune", [True, False])
+async def test_a_declared_service_that_is_deleted_from_a_file_returns_to_its_label(site, label_first, prune):
+    if label_first:
+        await site.up(site.one, PUBLIC)
+    await apply(site.one, "[network.front.service.web]\nports = 80\npublish = '9090:80'")
+    await site.up(site.two, PUBLIC)
+    await apply(site.one, "[network.front]", prune=prune)
+    await site.settle()
+    assert site.service().published == OPEN
+    assert site.backends()
+    assert not (await apply(site.one, "[network.front]", prune=prune)).changes
+
+
+async def test_a_files_first_run_spares_declared_services_even_if_their_containers_are_gone(site):
+    await site.up(site.one, PUBLIC)
+    await site.down(await site.up(site.one, "blog 80", "blog/web"))
+    assert not (await apply(site.one, "[network.front]")).changes
+
+
 async def test_export_and_apply_keep_the_hosts_of_a_port(site):
     text = '[network.front.service.db]\nports = ["80"]\npublish = ["8080:80@host2,host1"]\n'
     await apply(site.one, text)

@@ -1,0 +1,142 @@
+"""Remembers which files have listed each object, so that `apply` removes what is deleted from a file.
+
+A file is known by its path. Files are moved, copied and piped, so the path only chooses between removing an
+object and refusing the command: it is never the reason to skip an object that the file may have listed.
+"""
+
+import hashlib
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+from meshd.core.state import edits
+from meshd.errors import Conflict
+from meshd.features.apply.tables import UNCHANGED
+from meshd.model import APPLIED_FILES_MAX, ID_BYTES, AppliedObject, Item, Kind
+from meshd.system.agent.cluster import Cluster
+
+ExtraChoice = Literal["refuse", "keep", "remove"]  # what to do with objects whose origin is in doubt
+PIPE = ""  # the path of every file that has none
+SHOWN_MAX = 50
+
+
+class ObjectKey(NamedTuple):
+    """Identifies an object. It has the network's name, which outlasts the merging of twins."""
+
+    network: str  # "" for DNS names
+    kind: str = ""  # "" for the network itself, or the table [dns]
+    name: str = ""
+
+    @property
+    def table(self) -> "ObjectKey":
+        """The network that has the object, or the table [dns]."""
+        return ObjectKey(self.network)
+
+
+DNS_TABLE = ObjectKey("")
+
+
+class Ownership:
+    """Decides which of the objects that one file lacks are removed, and records those that it lists."""
+
+    def __init__(self, cluster: Cluster, path: str = PIPE, extra: ExtraChoice = "refuse") -> None:
+        self._cluster = cluster
+        self._path = path
+        self._extra = extra
+        self.listed: set[ObjectKey] = set()  # the sections add networks and DNS names before ``load``
+        self.bridges: set[str] = set()  # the names of networks that exist only on this host
+        self.removing: set[ObjectKey] = set()  # the objects that this run removes, also temporary ones
+        self.postponed: set[ObjectKey] = set()  # objects that a later run must remove
+        self.warnings: list[str] = []
+        self._files: dict[ObjectKey, tuple[str, ...]] = {}
+        self._related: set[str] = set()  # the files that share a network or a DNS name with this one
+        self._doubts: list[str] = []
+
+    def load(self) -> None:
+        """Read which files have listed each object."""
+        cluster = self._cluster
+        self.bridges |= {each.name for each in cluster.networks.values() if each.driver == "bridge"}
+        for item in cluster.store.live(Kind.APPLIED):
+            if isinstance(body := item.body, AppliedObject) and body.host in (b"", cluster.me):
+                self._files[ObjectKey(body.network, body.kind, body.name)] = body.files
+        shared = (key for key in self.listed if not (key.network and key.kind) and key != DNS_TABLE)
+        self._related = {path for key in shared for path in self._files.get(key, ())}
+
+    def was_listed(self, key: ObjectKey) -> bool:
+        """Return whether the file at this path has listed an object."""
+        return self._path in self._files.get(key, ())
+
+    def deleted(self) -> list[ObjectKey]:
+        """Return the objects that the file no longer lists, whether or not they still exist."""
+        return [key for key in self._files.keys() - self.listed if self.was_listed(key)]
+
+    def may_remove(self, kind: str) -> bool:
+        """Return whether ``removes`` could remove or question any object of this kind."""
+        existing = (ObjectKey(each.name) for each in self._cluster.networks.values())
+        first_time = any(key in self.listed and not self.was_listed(key) for key in existing)
+        return first_time or any(key.kind == kind for key in self._files)
+
+    def removes(self, key: ObjectKey, description: str, *, from_containers: bool = False) -> bool:
+        """Decide whether to remove an existing object that the file lacks. ``check`` reports any doubt."""
+        files = self._files.get(key, ())
+        if files == (self._path,) and self._path != PIPE and self._path in self._related:
+            self.removing.add(key)
+            return True
+        if files:
+            in_doubt = self._path in files or not self._related.isdisjoint(files)
+        else:
+            # The file may come from an export, or have been applied by a release that remembered nothing.
+            in_doubt = key.table in self.listed and not self.was_listed(key.table) and not from_containers
+        if not in_doubt:
+            return False
+        if self._extra == "remove":
+            self.removing.add(key)
+        elif self._extra == "refuse":
+            origin = " and ".join(path or "standard input" for path in files)
+            self._doubts.append(f"{description} (applied from {origin})" if files else description)
+        elif self._path in files:
+            self.warnings.append(f"{description} stays in force, because of --keep-extra")
+        return self._extra == "remove"
+
+    def check(self, file_name: str) -> None:
+        """Raise Conflict if the operator must say whether some objects are to be removed."""
+        if not self._doubts:
+            return
+        lines = sorted(self._doubts)
+        if hidden := lines[SHOWN_MAX:]:
+            lines[SHOWN_MAX:] = [f"and {len(hidden)} more; --dry-run --remove-extra lists all"]
+        raise Conflict(
+            f"{file_name} lacks objects that the cluster has, and meshd cannot tell whether you deleted them "
+            f"from this file{UNCHANGED}",
+            "add them to the file, or repeat the command with --remove-extra or --keep-extra:",
+            code="extra-objects",
+            lines=lines,
+        )
+
+    def records_before_changes(self) -> list[Item]:
+        """Return the records that claim the file's objects, and those that this run removes.
+
+        They are written first, so that the run after an interrupted one knows what is left to remove.
+        """
+        claims: dict[ObjectKey, tuple[str, ...]] = dict.fromkeys(self.removing, (self._path,))
+        for key in sorted(self.listed, key=lambda key: not key.kind):  # tables last: they end the doubts
+            files = () if self._extra == "remove" else self._files.get(key, ())
+            claims[key] = files if self._path in files else (self._path, *files)[:APPLIED_FILES_MAX]
+        return [*self._records(claims)]
+
+    def records_after_changes(self) -> list[Item]:
+        """Return the records that give up the objects that the file no longer lists."""
+        keys = {*self.deleted()} - self.postponed
+        others = {key: tuple(path for path in self._files[key] if path != self._path) for key in keys}
+        return [*self._records(others)]
+
+    def _records(self, wanted: dict[ObjectKey, tuple[str, ...]]) -> Iterator[Item]:
+        cluster = self._cluster
+        now_ms = cluster.clock.wall_ms()
+        for key, files in wanted.items():
+            if files != self._files.get(key, ()):
+                self._files[key] = files
+                host = cluster.me if key.network in self.bridges else b""
+                text = host + "/".join(key).encode()
+                id_ = hashlib.blake2b(text, digest_size=ID_BYTES, person=b"meshd applied").digest()
+                version = edits.edit_version(cluster.store.get(Kind.APPLIED, id_), cluster.me, now_ms)
+                yield Item(Kind.APPLIED, id_, version, AppliedObject(*key, files, host), dead=not files)
