@@ -26,7 +26,6 @@ from meshd.features.lanaddress.feature import LanAddressFeature
 from meshd.features.monitor.feature import MonitorFeature
 from meshd.features.networks.feature import NetworksFeature
 from meshd.features.networks.grant_requests import GrantRequests
-from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.feature import PolicyFeature
 from meshd.features.relays.feature import RelaysFeature
 from meshd.features.services.feature import ServicesFeature
@@ -37,6 +36,7 @@ from meshd.system.agent import eventlog
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.hooks import Hooks
+from meshd.system.agent.rollout import Rollout
 
 
 class EventsFeature(Feature):

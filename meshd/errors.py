@@ -99,6 +99,13 @@ class OldVersion(Unavailable):
     code = "old-version"
 
 
+class Unconfirmed(MeshdError):
+    """A change that takes access away is stored, but a host that must enforce it has not confirmed it."""
+
+    code = "unconfirmed"
+    partial = True
+
+
 class Forbidden(MeshdError):
     """The caller may not do this. Nothing was changed."""
 

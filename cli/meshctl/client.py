@@ -22,6 +22,7 @@ from meshctl.errors import (
     NotFound,
     NotReady,
     SubnetOverlap,
+    Unconfirmed,
     Unreachable,
     os_error_text,
 )
@@ -35,7 +36,7 @@ LONG_BYTES = 4 * 1024 * 1024
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
 # The exception for each HTTP status; any other error status raises Failed.
-ERRORS: dict[int, type[Failed]] = {400: InvalidRequest, 404: NotFound, 503: NotReady}
+ERRORS: dict[int, type[Failed]] = {400: InvalidRequest, 404: NotFound, 503: NotReady, 504: Unconfirmed}
 
 # The daemon's configuration file. If it is missing, connection errors suggest `meshctl init` or `join`
 # instead of `systemctl start meshd`, which would report success without starting the daemon.
@@ -96,18 +97,20 @@ class Client:
         )
         return found
 
-    def post(self, *segments: str, body: Mapping[str, Any] | None = None) -> tuple[int, Any]:
+    def post(
+        self, *segments: str, body: Mapping[str, Any] | None = None, **query: str | None
+    ) -> tuple[int, Any]:
         """POST a JSON body; return the status (200 or 201) and the JSON document."""
-        status, raw = self._exchange("POST", target(segments, {}), body or {})
+        status, raw = self._exchange("POST", target(segments, query), body or {})
         return status, self._decode_json_body(raw)
 
     def put(self, *segments: str) -> Any:
         """PUT /v1/SEGMENTS and return the JSON document."""
         return self._decode_json_body(self._exchange("PUT", target(segments, {}))[1])
 
-    def patch(self, *segments: str, body: Mapping[str, Any]) -> Any:
+    def patch(self, *segments: str, body: Mapping[str, Any], **query: str | None) -> Any:
         """PATCH with a JSON body and return the JSON document."""
-        return self._decode_json_body(self._exchange("PATCH", target(segments, {}), body)[1])
+        return self._decode_json_body(self._exchange("PATCH", target(segments, query), body)[1])
 
     def delete(self, *segments: str, **query: str | None) -> Any:
         """DELETE /v1/SEGMENTS and return the JSON document."""

@@ -39,6 +39,10 @@ class NotReady(Failed):
     """The daemon cannot serve the request now, for example because it is starting (status 503)."""
 
 
+class Unconfirmed(Failed):
+    """The change is stored, but a host that must enforce it has not confirmed it (status 504)."""
+
+
 class SubnetOverlap(Failed):
     """A subnet overlaps a route of ``host``, or another network if ``host`` is empty."""
 

@@ -9,13 +9,14 @@ from typing import Any
 import click
 
 from meshctl import batch
+from meshctl.confirmation import delete_and_warn, offline_option
 from meshctl.errors import EXIT_FAILED, NotFound, WrongUsage
 from meshctl.group import HintingCommand, SuggestingGroup
 from meshctl.listing import Column, ListOptions, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, NETWORK, WORD, Name, reject_repeated_option
-from meshctl.report import body_noting_if_existed, delete_or_note_missing, note, warn
-from meshctl.table import format_timestamp
+from meshctl.report import body_noting_if_existed, note, warn
+from meshctl.table import abbreviate_names, format_timestamp
 
 SHORT_ID = 8
 END = Name("endpoints", "services")
@@ -101,18 +102,26 @@ def policy() -> None:
 @click.option("--ingress", is_flag=True, help="Restrict incoming connections. This is the default.")
 @click.option("--egress", is_flag=True, help="Restrict outgoing connections.")
 @click.option("--audit", is_flag=True, help="Report the flows that would be denied, but drop nothing.")
+@click.option("--pause", is_flag=True, help="Stop enforcing an existing isolation, and audit it instead.")
 @click.option(
     "--reject", is_flag=True, help="Refuse denied TCP and UDP connections instead of dropping them."
 )
+@offline_option
 @click.pass_obj
-def isolate(invocation: Invocation, /, select: str | None, **wanted: Any) -> None:
+def isolate(
+    invocation: Invocation, /, select: str | None, pause: bool, offline: str | None, **wanted: Any
+) -> None:
     """Drop the traffic of endpoints on NETWORK unless a rule allows it.
 
-    This also applies to endpoints that start later. To end --audit or --reject, repeat the command without
-    that flag.
+    This also applies to endpoints that start later. To end --audit, --pause or --reject, repeat the command
+    without that flag. --audit is refused if the isolation is already enforced.
+
+    If a host with endpoints on NETWORK does not confirm the isolation, it is kept, but the command fails.
     """
+    if pause:  # a daemon of an earlier version refuses the key
+        wanted["pause"] = True
     try:
-        _add_policy_entry(invocation, "isolations", {**wanted, "select": select or "*"})
+        _add_policy_entry(invocation, "isolations", {**wanted, "select": select or "*"}, offline)
     except NotFound as error:
         if select is None:
             error.hint += f"\nto isolate an endpoint or a service, write NETWORK --select {wanted['network']}"
@@ -152,9 +161,9 @@ def allow(invocation: Invocation, /, exceptions: tuple[str, ...], **rule: Any) -
     _add_policy_entry(invocation, "rules", {**rule, "except": exceptions} if exceptions else rule)
 
 
-def _add_policy_entry(invocation: Invocation, kind: str, entry: Record) -> None:
+def _add_policy_entry(invocation: Invocation, kind: str, entry: Record, offline: str | None = None) -> None:
     change = body_noting_if_existed(
-        invocation.client.for_all_hosts().post("policy", kind, body=entry),
+        invocation.client.for_all_hosts().post("policy", kind, body=entry, offline=offline),
         "the policy already has this entry",
     )
     for text in change.get("notes", ()):
@@ -178,18 +187,21 @@ def list_entries(invocation: Invocation, network: str | None) -> list[Record]:
 
 @policy.command()
 @batch.names_argument("ids", metavar="ID...")
+@offline_option
 @click.pass_context
-def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
+def rm(ctx: click.Context, ids: tuple[str, ...], offline: str | None) -> None:
     """Remove rules or isolations.
 
     Connections that only a removed rule allowed stop at once. It is not an error if an id does not exist.
+
+    If a host with endpoints on the network does not confirm a rule's removal, the command fails.
     """
     client = ctx.obj.client
     batch.run_for_each_name(
         ctx,
         ids,
-        lambda id_: _print_warnings(
-            delete_or_note_missing(lambda: client.for_all_hosts().delete("policy", "entries", id_))
+        lambda id_: delete_and_warn(
+            lambda: client.for_all_hosts().delete("policy", "entries", id_, offline=offline)
         ),
         lambda _: [],
     )
@@ -215,16 +227,21 @@ def test(
     """Check whether the policy lets FROM connect to TO.
 
     No packet is sent. FROM and TO are selectors or addresses. The exit status is 0 if every such connection
-    is allowed, and 1 if any is denied, or if a selector matches no endpoint.
+    is allowed, and 1 if any is denied, or if a selector matches no endpoint. A denial is reported as
+    "unconfirmed" while a host with endpoints on the network does not confirm the policy.
     """
     query = {"from": source, "to": destination, "port": port, "network": network}
-    found = ctx.obj.client.get("policy", "test", **query, future="1" if future else None)
+    found = ctx.obj.client.for_all_hosts().get("policy", "test", **query, future="1" if future else None)
     ctx.obj.emit(found, lambda: _verdict_lines(found))
     ctx.exit(0 if found["allowed"] else EXIT_FAILED)
 
 
 def _verdict_lines(found: Record) -> Iterator[str]:
-    yield f"{'allowed' if found['allowed'] else 'denied'}: {found['reason']}"
+    if hosts := found.get("unconfirmed"):
+        yield f"unconfirmed: {found['reason']}"
+        yield f"the connection may still pass: no confirmation of the policy from {abbreviate_names(hosts)}"
+    else:
+        yield f"{'allowed' if found['allowed'] else 'denied'}: {found['reason']}"
     if found["remedy"]:
         yield f"to allow it: {found['remedy']}"
 

@@ -19,6 +19,7 @@ from meshd.features.hosts import (
     leave,
     operators,
     paths,
+    queries,
     reinstalled,
     ringkeys,
     succession,
@@ -81,6 +82,7 @@ class HostsFeature(Feature):
         served: ServiceIndex,
     ) -> None:
         self.cluster = cluster
+        cluster.peers.query_live_hosts = partial(queries.query_live_hosts, cluster)
         self.seeds = seeds
         self.endpoint_ctx = endpoint_ctx
         self.prober = prober

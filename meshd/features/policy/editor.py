@@ -1,7 +1,7 @@
 """Adds and removes rules and isolations."""
 
 import string
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 import trio
@@ -10,12 +10,12 @@ from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.networks import networks
 from meshd.features.policy.enforce import enforceable
-from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.model import records, requests, rulehistory, spelling
 from meshd.features.policy.model.order import State, Step
 from meshd.features.policy.model.records import Entry, PoliciesByNetwork
-from meshd.model import Isolation, Item, NetworkId
+from meshd.model import HostId, Isolation, Item, NetworkId
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.rollout import Rollout
 
 LIST_THEM = "meshctl policy ls lists the rules and isolations"
 
@@ -24,23 +24,39 @@ class EditResult(NamedTuple):
     """The rules or isolations that a command added or removed, and any warnings."""
 
     entries: Sequence[Entry]
-    changed: bool  # False if the requested rules or isolations already existed
+    changed: bool  # False if the requested rules or isolations already existed, or were already removed
     warnings: list[str]
 
 
 class Editor:
     """Changes the policy on behalf of this host's operator. There is one per daemon."""
 
-    def __init__(self, cluster: Cluster, policies: PoliciesByNetwork) -> None:
+    def __init__(
+        self, cluster: Cluster, policies: PoliciesByNetwork, lost: Mapping[NetworkId, Set[str]]
+    ) -> None:
         self._cluster = cluster
         self._policies = policies
+        self._lost = lost  # by network, the bridge ports that enforce a policy whose records are lost
         self.lock = trio.Lock()
         """Serialises policy changes: held from a change's validation until all hosts confirm the change."""
 
     async def isolate(
-        self, network: str, select: str, *, ingress: bool, egress: bool, audit: bool, reject: bool = False
+        self,
+        network: str,
+        select: str,
+        *,
+        ingress: bool,
+        egress: bool,
+        audit: bool,
+        reject: bool = False,
+        pause: bool = False,
+        offline: Set[HostId] = frozenset(),
     ) -> EditResult:
-        """Isolate endpoints, or switch the mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
+        """Isolate endpoints, or switch the mode. Only ``pause`` switches an enforced isolation to audit mode.
+
+        Raises BadRequest, NotFound, Conflict or Unavailable with nothing changed, or Unconfirmed.
+        """
+        audit = audit or pause
         async with self.lock:
             item = networks.find_by_name_or_id(self._cluster, network)
             facts = networks.settings_from_record(item)
@@ -58,17 +74,49 @@ class Editor:
                 for other in map(requests.with_audit_toggled, wanted)
                 if records.record_id_of(other) in policy.isolations
             )
+            if pause:
+                self._check_can_pause(item.id, wanted, replaced)
+            elif audit:
+                self._check_audit_lifts_nothing(item.id, replaced)
             ids = policy.isolations.keys() | map(records.record_id_of, new)
             requests.check_policy_limits(facts.name, 0, len(ids) - len(replaced))
             if new:
                 await enforceable.check_isolation_enforceable(self._cluster, item.id, facts)
             added = tuple(wanted) if self._cluster.may_miss_edits else new
             before = State(policy.isolations).policy()
-            warnings = await self._take(item, Step(add=added), Step(remove=replaced))
+            rollout = Rollout(self._cluster, offline)
+            await self._take(rollout, item, Step(add=added), Step(remove=replaced))
+            await self._confirm_again(rollout, item, [each for each in wanted if each not in added])
+            warnings = []
             if new and not audit:
                 after = self._policies.of(item.id)
-                warnings += await enforceable.reset_warnings(self._cluster, item.id, before, after)
-        return EditResult(wanted, bool(new or replaced), warnings)
+                warnings = await enforceable.reset_warnings(self._cluster, item.id, before, after)
+        return EditResult(wanted, bool(new or replaced), rollout.finish("the isolation is stored", warnings))
+
+    def _check_audit_lifts_nothing(self, network: NetworkId, enforced: Sequence[Isolation]) -> None:
+        name = self._cluster.network_name(network)
+        if enforced:
+            what = f"the isolation ({requests.describe_entry(enforced[0])}) of network {name} is enforced"
+        elif self._lost.get(network):
+            what = f"this host still enforces a policy of network {name} whose records are lost"
+        else:
+            return
+        raise Conflict(
+            f"{what}, and an audit would lift it; nothing was changed",
+            "meshctl policy denied already lists the flows that it drops; to stop enforcing it, replace "
+            "--audit with --pause",
+        )
+
+    def _check_can_pause(
+        self, network: NetworkId, audits: Sequence[Isolation], enforced: Sequence[Isolation]
+    ) -> None:
+        paused = any(records.record_id_of(each) in self._policies.of(network).isolations for each in audits)
+        if not (enforced or paused or self._lost.get(network)):
+            raise Conflict(
+                f"network {self._cluster.network_name(network)} has no {requests.direction_of(audits[0])} "
+                f"isolation of {audits[0].selector} to pause; nothing was changed",
+                "give the selector and direction that meshctl policy ls shows; --audit starts an audit",
+            )
 
     async def allow(
         self,
@@ -85,33 +133,54 @@ class Editor:
             policy = self._policies.of(item.id)
             asked = requests.build_rule(item.id, source, destination, ports, exceptions)
             rule = spelling.resolve_requested_rule(asked, policy.rules, policy.services)
+            rollout = Rollout(self._cluster)
             if records.record_id_of(rule) in policy.rules:
-                if self._cluster.may_miss_edits:
-                    await self._cluster.writer.commit(
-                        self.build_step_records(Step(add=(rule,)), local=networks.is_host_local(item))
-                    )
-                return EditResult([rule], False, spelling.keyword_as_name_warning(asked, rule))
+                await self._repeat(rollout, item, Step(add=(rule,)))
+                return EditResult(
+                    [rule], False, spelling.keyword_as_name_warning(asked, rule) + rollout.warnings()
+                )
             requests.check_enforceable(facts)
             enforceable.check_member_versions(self._cluster, facts)
             requests.check_policy_limits(facts.name, len(policy.rules) + 1, 0)
-            return EditResult([rule], True, await self._take(item, Step(add=(rule,))))
+            await self._take(rollout, item, Step(add=(rule,)))
+            return EditResult([rule], True, rollout.warnings())
 
-    async def remove(self, id_prefix: str) -> EditResult:
-        """Remove a rule or an isolation. Raises BadRequest, NotFound, Conflict, Unavailable."""
+    async def remove(self, id_prefix: str, offline: Set[HostId] = frozenset()) -> EditResult:
+        """Remove a rule or an isolation, or have an earlier removal confirmed.
+
+        Raises BadRequest, NotFound, Conflict or Unavailable with nothing changed, or Unconfirmed.
+        """
         start = id_prefix.lower()
         if len(start) < ID_PREFIX_MIN_CHARS or not set(start) <= set(string.hexdigits):
             what = f"{id_prefix[:80]!r} is not an id, which has at least {ID_PREFIX_MIN_CHARS} hex digits"
             raise BadRequest(what, LIST_THEM)
         async with self.lock:
             found = [entry for id_, entry in self.entries() if id_.hex().startswith(start)]
+            rollout = Rollout(self._cluster, offline)
             if not found:
+                removed = self._removed_entries(start)
+                for entry in removed:
+                    item = networks.get_live_network(self._cluster, entry.network)
+                    if removed[1:]:  # the prefix is ambiguous, so write nothing
+                        await self._confirm_again(rollout, item, [entry])
+                    else:
+                        await self._repeat(rollout, item, Step(remove=(entry,)))
+                if warnings := rollout.finish(f"{id_prefix} is already removed"):
+                    return EditResult(removed, False, warnings)
                 raise NotFound(f"there is no rule or isolation {id_prefix[:80]}", LIST_THEM)
             if found[1:]:
                 raise Conflict(
                     f"{len(found)} ids begin with {id_prefix}", "meshctl policy ls -o json has whole ids"
                 )
             item = networks.get_live_network(self._cluster, found[0].network)
-            return EditResult(found, True, await self._take(item, Step(remove=tuple(found))))
+            await self._take(rollout, item, Step(remove=tuple(found)))
+            return EditResult(found, True, rollout.finish(f"{id_prefix} is removed"))
+
+    def _removed_entries(self, id_prefix: str) -> list[Entry]:
+        """Return the removed rules and isolations of existing networks whose ids begin with ``id_prefix``."""
+        stored = (item for kind in records.KINDS for item in self._cluster.store.all(kind))
+        bodies = (item.body for item in stored if item.dead and item.id.hex().startswith(id_prefix))
+        return [body for body in bodies if isinstance(body, Entry) and body.network in self._cluster.networks]
 
     def entries(self, network: NetworkId | None = None) -> Iterator[tuple[bytes, Entry]]:
         """Yield (id, isolation or rule) for ``network`` or, if it is None, for all existing networks."""
@@ -146,14 +215,23 @@ class Editor:
         ]
         return [record for item in items for record in rulehistory.history_and_edit_records(item)]
 
-    async def _take(self, network: Item, *steps: Step) -> list[str]:
-        rollout = Rollout(self._cluster)
+    async def _take(self, rollout: Rollout, network: Item, *steps: Step) -> None:
         now_ms = self._cluster.clock.wall_ms()
         for step in steps:
             await rollout.commit(
                 self.build_step_records(step, local=networks.is_host_local(network), now_ms=now_ms)
             )
-        return rollout.warnings()
+
+    async def _repeat(self, rollout: Rollout, network: Item, step: Step) -> None:
+        """Ask again for an earlier step's confirmation. Rewrite it if an unknown edit may have undone it."""
+        if self._cluster.may_miss_edits:
+            await self._take(rollout, network, step)
+        else:
+            await self._confirm_again(rollout, network, [*step.add, *step.remove])
+
+    async def _confirm_again(self, rollout: Rollout, network: Item, entries: Sequence[Entry]) -> None:
+        stored = (self._stored_record(each, local=networks.is_host_local(network)) for each in entries)
+        await rollout.confirm([item for item in stored if item is not None])
 
     def _stored_record(self, entry: Entry, *, local: bool) -> Item | None:
         item = self._cluster.store.get(

@@ -1,6 +1,6 @@
 """Connects network policy to the daemon: records, nftables tables, routes, queries and events."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
@@ -21,7 +21,7 @@ from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains import replies
 from meshd.features.policy.domains.replies import DomainRuleEnforcer
 from meshd.features.policy.editor import Editor
-from meshd.features.policy.enforce import enforceable, propagation
+from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
 from meshd.features.policy.enforce.handover import ConnectionHandover
@@ -37,6 +37,7 @@ from meshd.features.policy.twins import TwinNetworkMerger
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model.spec import settings_of
 from meshd.model import Endpoint, EndpointId, Grant, Isolation, Kind, NetworkId, Rule, Service, text_id
+from meshd.system.agent import rollout
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.hooks import Hooks, PeriodicJob
@@ -88,8 +89,8 @@ class PolicyFeature(Feature):
         self.policies = policies = PoliciesByNetwork()
         services = service_ctx.service_table
         publishing = self.data_plane.balancer.publishing
-        self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
+        self.editor = Editor(cluster, policies, self.enforcer.tables.lost)
         table = f"{names.nft_table_name(cluster.settings.vxlan.port)}_{self.enforcer.tables.name}"
         self.connections = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
         self.handover = ConnectionHandover(cluster, self.enforcer.tables, self.connections)
@@ -189,13 +190,15 @@ class PolicyFeature(Feature):
         async def incomplete(network: NetworkId) -> set[EndpointId]:
             return self.policy_ctx.scope.incomplete.intersection(cluster.endpoints.at(network, cluster.me))
 
-        async def programmed() -> str:
-            await self.data_plane.settled()
+        async def programmed(kinds: Set[int]) -> str:
+            refusals = await self.data_plane.settled()
             await cluster.reconciler.settled()
+            if refusals and not kinds.isdisjoint(rollout.SERVICE_KINDS):
+                return refusals[0]
             error = self.enforcer.tables.error
-            if isinstance(error, UnusableNftError):
-                return error.alarm.text
-            return "" if error is None else error.what
+            if error is None or kinds.isdisjoint(rollout.POLICY_KINDS + rollout.SERVICE_KINDS):
+                return ""
+            return error.alarm.text if isinstance(error, UnusableNftError) else error.what
 
         return Hooks(
             index={
@@ -213,9 +216,8 @@ class PolicyFeature(Feature):
                 PeriodicJob(recorder.read_and_report, polls=lambda: recorder.in_use),
             ],
             queries=[
-                propagation.QUERY.make_handler(
-                    partial(propagation.confirm_policy_change, cluster, programmed)
-                ),
+                rollout.QUERY.make_handler(partial(rollout.confirm_change, cluster, programmed)),
+                rollout.DIGEST_QUERY.make_handler(partial(rollout.answer_digest, cluster)),
                 enforceable.QUERY.make_handler(partial(enforceable.local_forwarding_endpoints, cluster)),
                 enforceable.UNTRACKED_QUERY.make_handler(incomplete),
                 DeferredHandlers(("kube-proxy-forwarding", "policy-denied"), self._diagnosis_handlers),

@@ -14,7 +14,15 @@ from meshd.features.policy.model.decide import EGRESS
 from meshd.features.policy.model.records import Entry
 from meshd.model import Isolation, Rule
 from meshd.system.agent.tables import Tables
-from meshd.system.http.route import SWITCH, CreateResult, QueryParameter, RequestContext, Route
+from meshd.system.http.route import (
+    OFFLINE,
+    SWITCH,
+    CreateResult,
+    QueryParameter,
+    RequestContext,
+    Route,
+    offline_hosts,
+)
 
 Text = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 FROM_TO = {"source": "from", "destination": "to", "exceptions": "except"}
@@ -30,7 +38,10 @@ FUTURE = QueryParameter("future", "1: a selector may stand for an endpoint that 
 
 
 class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The endpoints to isolate. If neither direction is true, ingress is isolated."""
+    """The endpoints to isolate. If neither direction is true, ingress is isolated.
+
+    ``audit`` is refused if the isolation is enforced. ``pause`` switches an enforced isolation to audit mode.
+    """
 
     network: Text
     select: Text = "*"
@@ -38,6 +49,7 @@ class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     egress: bool = False
     audit: bool = False
     reject: bool = False
+    pause: bool = False
 
 
 class AllowRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=FROM_TO):
@@ -82,7 +94,7 @@ class PolicyChange(msgspec.Struct, frozen=True):
 
 
 class PolicyRemoval(msgspec.Struct, frozen=True):
-    """The result of removing a rule or an isolation."""
+    """The result of removing a rule or an isolation. ``removed`` is false if it was removed before."""
 
     removed: bool
     warnings: list[str]
@@ -160,6 +172,8 @@ async def _isolate_endpoints(
         egress=body.egress,
         audit=body.audit,
         reject=body.reject,
+        pause=body.pause,
+        offline=offline_hosts(policy_ctx.cluster, call),
     )
     return _creation_response(policy_ctx, edited)
 
@@ -172,17 +186,21 @@ async def _add_rule(
     return _creation_response(policy_ctx, edited)
 
 
-async def _remove_policy_entry(editor: Editor, call: RequestContext) -> PolicyRemoval:
+async def _remove_policy_entry(
+    policy_ctx: PolicyContext, editor: Editor, call: RequestContext
+) -> PolicyRemoval:
     """Remove a rule or an isolation, given its id or the start of it."""
-    return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
+    edited = await editor.remove(call.path_value, offline_hosts(policy_ctx.cluster, call))
+    return PolicyRemoval(edited.changed, edited.warnings)
 
 
 async def _test_policy(policy_ctx: PolicyContext, call: RequestContext) -> summary.Judgement:
     """Judge a flow by the policy, without sending a packet."""
     source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
-    return await judging.judge_with_lookups(
+    judgement = await judging.judge_with_lookups(
         policy_ctx, source, destination, port, network, future=call.switch("future")
     )
+    return await judging.with_unconfirmed_hosts(policy_ctx.cluster, judgement)
 
 
 async def _list_denied(policy_ctx: PolicyContext, call: RequestContext) -> denied.Denials:
@@ -192,9 +210,9 @@ async def _list_denied(policy_ctx: PolicyContext, call: RequestContext) -> denie
 
 ROUTES = (
     Route("GET", "/v1/policy", _list_policy, query=(NETWORK,)),
-    Route("POST", "/v1/policy/isolations", _isolate_endpoints, "policy-isolate"),
+    Route("POST", "/v1/policy/isolations", _isolate_endpoints, "policy-isolate", (OFFLINE,)),
     Route("POST", "/v1/policy/rules", _add_rule, "policy-allow"),
-    Route("DELETE", "/v1/policy/entries/{id}", _remove_policy_entry, "policy-remove"),
+    Route("DELETE", "/v1/policy/entries/{id}", _remove_policy_entry, "policy-remove", (OFFLINE,)),
     Route("GET", "/v1/policy/test", _test_policy, query=(*TEST, FUTURE)),
     Route("GET", "/v1/policy/denied", _list_denied, query=(NETWORK,)),
 )

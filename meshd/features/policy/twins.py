@@ -28,7 +28,6 @@ from meshd.features.networks.twins import TwinPair
 from meshd.features.networks.update import NetworkUpdate, update_network
 from meshd.features.policy.editor import Editor
 from meshd.features.policy.enforce import enforceable
-from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.model import records, requests
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.policy.model.rules import expand
@@ -40,6 +39,7 @@ from meshd.features.services.model.table import ServiceTable, service_id
 from meshd.model import Address, HostId, Item, Kind, Network, NetworkId, Rule, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.rollout import Rollout
 from meshd.system.agent.tables import Tables
 
 log = structlog.get_logger("meshd.policy")

@@ -21,6 +21,7 @@ STATUS: dict[str, int] = {
     "kernel": 500,
     "unavailable": 503,
     "busy": 503,
+    "unconfirmed": 504,
 }
 """The HTTP status for each error ``code``. Other codes give 500."""
 
@@ -52,7 +53,8 @@ class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
 
     ``lines`` holds commands or file contents that the hint refers to. ``choices`` holds the valid names that
     the hint offers in place of an unknown one. ``reason`` narrows ``code`` down: it is "subnet-overlap" if a
-    subnet is taken, and ``host`` then names the host whose route has that subnet, if any.
+    subnet is taken, and ``host`` then names the host whose route has that subnet, if any. ``partial`` is
+    true if the request may have made changes although it failed.
     """
 
     error: str
@@ -62,13 +64,14 @@ class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
     choices: list[str] = []
     reason: str = ""
     host: str = ""
+    partial: bool = False
 
 
 def error_response(error: MeshdError) -> Response:
     """Build an error response. Each message is collapsed to one line, even if it quotes a kernel or peer."""
     what, hint, *lines = (" ".join(text.split()) for text in (error.what, error.hint, *error.lines))
     headers = (("Allow", ", ".join(error.allowed)),) if isinstance(error, WrongMethod) else ()
-    body = ErrorBody(what, hint, error.code, lines, [*error.choices])
+    body = ErrorBody(what, hint, error.code, lines, [*error.choices], partial=error.partial)
     if isinstance(error, SubnetOverlap):
         body = msgspec.structs.replace(body, reason="subnet-overlap", host=error.host)
     return Response(STATUS.get(error.code, 500), msgspec.json.encode(body) + b"\n", headers=headers)

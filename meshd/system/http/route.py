@@ -63,6 +63,15 @@ def resolve_host_ids(tables: Tables, name_or_id: str) -> set[HostId]:
     raise NotFound(f"no host {name_or_id[:QUOTED_MAX_CHARS]!r}", "meshctl members lists them")
 
 
+def offline_hosts(tables: Tables, call: RequestContext) -> set[HostId]:
+    """Resolve the query parameter OFFLINE. Raises BadRequest: NotFound would mean "already removed"."""
+    names = call.request.query.get(OFFLINE.name, "").split()
+    try:
+        return {host for name in names for host in resolve_host_ids(tables, name)}
+    except NotFound as error:
+        raise BadRequest(f"offline: {error.what}; nothing was changed", error.hint) from None
+
+
 class CreateResult(NamedTuple, Generic[T]):
     """The result of a request that creates something unless it already exists."""
 
@@ -89,6 +98,9 @@ class QueryParameter(NamedTuple):
 
 SWITCH = ("0", "1")
 ALL_HOSTS = QueryParameter("all", "1 asks every live host.", SWITCH)
+OFFLINE = QueryParameter(
+    "offline", "Hosts that are known to be off, and need not confirm: names or ids, separated by spaces."
+)
 
 
 class Route(NamedTuple):

@@ -14,13 +14,14 @@ from meshd.features.policy.audit.history import DeniedFlowKey, End, Seen
 from meshd.features.policy.audit.recorder import AT_ONCE, DeniedFlowRecorder
 from meshd.features.policy.audit.suggest import SelectorSuggester
 from meshd.features.policy.context import PolicyContext
-from meshd.features.policy.enforce import enforceable, propagation
+from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.model import requests
 from meshd.features.policy.model.decide import EGRESS, INGRESS, EnforcementMode
 from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
 from meshd.features.policy.model.selectors import OUTSIDE, ProtocolPortRange
 from meshd.model import NetworkId, text_ip
 from meshd.system.agent.query import Query
+from meshd.system.agent.rollout import enforcing_hosts
 
 # If more outside addresses than this are denied on one port, meshd also offers one rule for `outside`.
 CALLERS_MAX = 3
@@ -85,7 +86,7 @@ async def collect_denied_flows(ctx: PolicyContext, network: NetworkId | None) ->
     policies = ctx.policies
     isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.networks.items())
     isolated |= any(ctx.other.covers(id_) and network in (None, id_) for id_ in cluster.networks)
-    hosts = propagation.enforcing_hosts(cluster) if isolated else set()
+    hosts = enforcing_hosts(cluster) if isolated else set()
     if network is not None and cluster.networks[network].driver == "bridge":
         hosts &= {cluster.me}
     answers, silent = await queries.query_live_hosts(cluster, hosts, QUERY, network)

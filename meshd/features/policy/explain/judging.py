@@ -47,6 +47,7 @@ from meshd.features.policy.model.unmatched import (
 )
 from meshd.model import Endpoint, NetworkId, text_first, text_ip
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.rollout import POLICY_KINDS, Rollout
 
 COUNTED_MAX = 32  # the backends of a larger Service are judged only as a whole
 
@@ -116,6 +117,18 @@ async def judge_with_lookups(
         note = "judged as an outside address, because kube-proxy's rules have no Service for it"
         return msgspec.structs.replace(judgement, reason=f"{judgement.reason} ({note})")
     return judgement
+
+
+async def with_unconfirmed_hosts(cluster: Cluster, judgement: Judgement) -> Judgement:
+    """Add to a denial the hosts with endpoints on the network that do not confirm this host's policy."""
+    if judgement.allowed:
+        return judgement
+    rollout = Rollout(cluster)
+    judged = [id_ for id_ in cluster.networks if cluster.networks.display_name(id_) == judgement.network]
+    await rollout.confirm_stored(POLICY_KINDS, judged)
+    return msgspec.structs.replace(
+        judgement, unconfirmed=sorted(map(cluster.host_name, rollout.unconfirmed()))
+    )
 
 
 async def _judge_published_ports(

@@ -35,7 +35,8 @@ class Judgement(msgspec.Struct, frozen=True):
     ``allowed`` is true only if all the flows are delivered. ``audit`` is true if some are delivered only
     because of audit mode. ``rules`` are the ids of the rules that allow at least one flow. ``remedy`` is the
     command that would allow the flow which ``reason`` describes. ``network_policies`` names the Kubernetes
-    NetworkPolicy objects that allow the flows, or else those that deny one.
+    NetworkPolicy objects that allow the flows, or else those that deny one. ``unconfirmed`` names the hosts
+    that may still deliver a denied flow, because they have not confirmed the network's policy.
     """
 
     allowed: bool
@@ -45,6 +46,7 @@ class Judgement(msgspec.Struct, frozen=True):
     rules: list[str] = []
     remedy: str = ""
     network_policies: list[str] = []
+    unconfirmed: list[str] = []
 
 
 def combine_policy_verdicts(own: Judgement, opinion: OtherPolicyVerdict | None, flow: str) -> Judgement:
