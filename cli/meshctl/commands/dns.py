@@ -8,12 +8,13 @@ from pathlib import Path
 
 import click
 
+from meshctl.confirmation import delete_and_warn, offline_option
 from meshctl.errors import Failed
 from meshctl.group import SuggestingGroup
 from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import WORD
-from meshctl.report import body_noting_if_existed, delete_or_note_missing, note
+from meshctl.report import body_noting_if_existed, note
 from meshctl.setup import systemd
 
 NAMES = ListTable(Column("NAME", "name", cut=True), Column("ADDRESSES", "addresses"))
@@ -61,11 +62,16 @@ def add(invocation: Invocation, name: str, address: str) -> None:
 @dns.command()
 @click.argument("name", type=WORD)
 @click.argument("address", type=WORD, required=False)
+@offline_option
 @click.pass_obj
-def rm(invocation: Invocation, name: str, address: str | None) -> None:
-    """Remove a static DNS name, or one of its addresses."""
+def rm(invocation: Invocation, name: str, address: str | None, offline: str | None) -> None:
+    """Remove a static DNS name, or one of its addresses.
+
+    If a host with endpoints does not confirm the removal, the command fails.
+    """
+    client = invocation.client.for_all_hosts()
     invocation.emit(
-        delete_or_note_missing(lambda: invocation.client.delete("dns", name, address=address)), list
+        delete_and_warn(lambda: client.delete("dns", name, address=address, offline=offline)), list
     )
 
 

@@ -6,11 +6,12 @@ import click
 
 from meshctl import batch, checkoptions
 from meshctl.commands import servicedrain
+from meshctl.confirmation import delete_and_warn, offline_option
 from meshctl.group import SuggestingGroup, combine_options, repeatable_option
 from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
-from meshctl.report import body_noting_if_existed, delete_or_note_missing, warn
+from meshctl.report import body_noting_if_existed, warn
 from meshctl.table import abbreviate_names, format_timestamp, format_value, key_value_lines, table
 
 
@@ -141,12 +142,15 @@ def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
 @click.option("--no-check", is_flag=True, help="Remove the health check.")
 @click.option("--no-https", is_flag=True, help="Remove the service's routes from Traefik.")
 @click.option("--no-lan-address", is_flag=True, help="Remove the service's LAN addresses.")
+@offline_option
 @click.pass_obj
-def update(invocation: Invocation, /, name: str, **given: Any) -> None:
+def update(invocation: Invocation, /, name: str, offline: str | None, **given: Any) -> None:
     """Change the settings of the service NAME. Its address stays the same.
 
     An option replaces the whole setting: to add a port, give --port for the existing ports too. --check and
     each --check-* option are separate settings.
+
+    If the service loses a port, a name or backends, the command fails unless the affected hosts confirm that.
     """
     given["check"] = checkoptions.pop_check_options(
         given, lambda: invocation.client.get("services", name)["check"]
@@ -168,25 +172,28 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
             "nothing to change: give --select, --port, --publish, --check, --https, --lan-address, "
             "--affinity or --spread"
         )
-    _print_service(invocation, invocation.client.for_all_hosts().patch("services", name, body=changes))
+    _print_service(
+        invocation, invocation.client.for_all_hosts().patch("services", name, body=changes, offline=offline)
+    )
 
 
 @service.command()
 @batch.names_argument("names", WORD)
+@offline_option
 @click.pass_context
-def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
+def rm(ctx: click.Context, names: tuple[str, ...], offline: str | None) -> None:
     """Remove services. Their backends keep running.
 
     It is not an error if a service does not exist. A service that a running container declares in its label
     is created again within seconds.
+
+    If a host that publishes the service or has endpoints on its network does not confirm, the command fails.
     """
 
     def remove(name: str) -> Record:
-        answer: Record = delete_or_note_missing(
-            lambda: ctx.obj.client.for_all_hosts().delete("services", name)
+        return delete_and_warn(
+            lambda: ctx.obj.client.for_all_hosts().delete("services", name, offline=offline)
         )
-        warn(*answer.get("warnings", ()))
-        return answer
 
     batch.run_for_each_name(ctx, names, remove, lambda _: [])
 

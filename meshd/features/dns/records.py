@@ -65,6 +65,20 @@ async def remove(cluster: Cluster, said: str, address: str | None = None) -> Non
     await cluster.writer.commit(meant)
 
 
+def find_tombstones(cluster: Cluster, said: str, address: str | None) -> list[Item]:
+    """Return the tombstones of one or all addresses of the static DNS name ``said``. Raises BadRequest."""
+    name = parse_name(said)
+    ip = None if address is None else parse_address(address)
+    return [
+        item
+        for item in cluster.store.all(Kind.RECORD)
+        if item.dead
+        and isinstance(body := item.body, DnsRecord)
+        and body.name == name
+        and ip in (None, body.ip)
+    ]
+
+
 def parse_name(text: str) -> str:
     """Validate a name, and return it in lower case without the cluster's domain. Raises BadRequest."""
     name = text.lower().rstrip(".").removesuffix(f".{DOMAIN}")

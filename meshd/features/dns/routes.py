@@ -2,11 +2,20 @@
 
 import msgspec
 
+from meshd.errors import NotFound
 from meshd.features.dns import records
 from meshd.features.dns.records import StaticNames
 from meshd.model import text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.route import REMOVED, CreateResult, QueryParameter, RemovedShape, RequestContext, Route
+from meshd.system.agent.rollout import Rollout
+from meshd.system.http.route import (
+    OFFLINE,
+    CreateResult,
+    QueryParameter,
+    RequestContext,
+    Route,
+    offline_hosts,
+)
 
 ADDRESS = QueryParameter("address", "Remove only this address.")
 
@@ -16,6 +25,13 @@ class RecordShape(msgspec.Struct, frozen=True):
 
     name: str
     addresses: list[str]
+
+
+class RecordRemoved(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The result of removing a static DNS record. ``removed`` is false if it was removed before."""
+
+    removed: bool
+    warnings: list[str] = []
 
 
 def _describe_record(static_names: StaticNames, name: str) -> RecordShape:
@@ -35,14 +51,27 @@ async def _add_dns_record(
     return CreateResult(_describe_record(static_names, name), new)
 
 
-async def _remove_dns_record(cluster: Cluster, call: RequestContext) -> RemovedShape:
+async def _remove_dns_record(cluster: Cluster, call: RequestContext) -> RecordRemoved:
     """Remove a static DNS record, or one of its addresses."""
-    await records.remove(cluster, call.path_value, call.request.query.get("address"))
-    return REMOVED
+    name = call.path_value
+    address = call.request.query.get("address")
+    rollout = Rollout(cluster, offline_hosts(cluster, call))
+    missing = None
+    try:
+        await records.remove(cluster, name, address)
+    except NotFound as error:
+        missing = error
+    await rollout.confirm(records.find_tombstones(cluster, name, address))
+    warnings = rollout.finish(
+        f"the static name {name} is removed" if address is None else f"{address} is removed"
+    )
+    if missing and not warnings:
+        raise missing
+    return RecordRemoved(missing is None, warnings)
 
 
 ROUTES = (
     Route("GET", "/v1/dns", _list_dns_records),
     Route("POST", "/v1/dns", _add_dns_record, "name-add"),
-    Route("DELETE", "/v1/dns/{name}", _remove_dns_record, "name-remove", (ADDRESS,)),
+    Route("DELETE", "/v1/dns/{name}", _remove_dns_record, "name-remove", (ADDRESS, OFFLINE)),
 )

@@ -155,8 +155,11 @@ async def _write_update(
     return warnings
 
 
-async def remove(ctx: ServiceContext, name: str) -> None:
-    """Remove a service and release its address. Raises NotFound, Conflict, Unavailable (disk)."""
+async def remove(ctx: ServiceContext, name: str) -> Item:
+    """Remove a service and release its address. Raises NotFound, Conflict, Unavailable (disk).
+
+    Returns its tombstone or, on a bridge network, where it has none, its last record.
+    """
     cluster = ctx.cluster
     async with cluster.locks.services:
         item = _live_service_record(cluster, find(cluster, ctx.service_table, name))
@@ -170,20 +173,13 @@ async def remove(ctx: ServiceContext, name: str) -> None:
                 ]
             )
     await ctx.data_plane.settled()
+    return cluster.store.lookup(item.key) or item
 
 
 def find(tables: Tables, service_table: ServiceTable, text: str) -> ServiceId:
     """Find a service by NAME, NETWORK/NAME or id. Raises NotFound, or Conflict if the name is ambiguous."""
-    network, slash, name = text.rpartition("/")
-    try:
-        among = [networks.find_by_name_or_id(tables, network).id] if slash else list(tables.networks)
-    except BadRequest:  # the networks "host" and "none" have no services
-        among = []
-    found = (
-        [id_ for each in among if (id_ := service_id(each, name.lower())) in service_table]
-        if name.isascii()
-        else []
-    )
+    name = text.rpartition("/")[2]
+    found = [id_ for id_ in _ids_for_name(tables, text) if id_ in service_table]
     if not found and ID.fullmatch(text) and bytes.fromhex(text) in service_table:
         found = [bytes.fromhex(text)]
     if not found:
@@ -194,6 +190,24 @@ def find(tables: Tables, service_table: ServiceTable, text: str) -> ServiceId:
         )
         raise Conflict(f"several networks have a service {name}", f"write {' or '.join(choices)}")
     return found[0]
+
+
+def find_tombstones(tables: Tables, text: str) -> list[Item]:
+    """Find the tombstones of removed services by NAME, NETWORK/NAME or id. Raises NotFound (network)."""
+    ids = _ids_for_name(tables, text)
+    if ID.fullmatch(text):
+        ids.append(bytes.fromhex(text))
+    return [item for id_ in ids if (item := tables.store.get(Kind.SERVICE, id_)) and item.dead]
+
+
+def _ids_for_name(tables: Tables, text: str) -> list[ServiceId]:
+    """Return the ids that a service called NAME or NETWORK/NAME can have."""
+    network, slash, name = text.rpartition("/")
+    try:
+        among = [networks.find_by_name_or_id(tables, network).id] if slash else list(tables.networks)
+    except BadRequest:  # the networks "host" and "none" have no services
+        among = []
+    return [service_id(each, name.lower()) for each in among] if name.isascii() else []
 
 
 def track_address_use(cluster: Cluster, change: Change) -> None:

@@ -17,8 +17,16 @@ from meshd.features.services.model.table import ServiceId, ServiceTable, State
 from meshd.features.services.ports import hostports
 from meshd.model import text_id, text_ip
 from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.rollout import SERVICE_KINDS, Rollout
 from meshd.system.agent.tables import Tables
-from meshd.system.http.route import CreateResult, QueryParameter, RequestContext, Route
+from meshd.system.http.route import (
+    OFFLINE,
+    CreateResult,
+    QueryParameter,
+    RequestContext,
+    Route,
+    offline_hosts,
+)
 
 SHOWN_AT_ONCE = 200  # services described before yielding to the event loop
 NETWORK = QueryParameter("network", "List only the services of this network.")
@@ -70,7 +78,7 @@ class ServiceShape(msgspec.Struct, frozen=True):
 
 
 class ServiceRemoved(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result of removing a service."""
+    """The result of removing a service. `removed` is false if it was removed before."""
 
     removed: bool
     warnings: list[str] = []
@@ -165,20 +173,33 @@ async def _get_service(tables: Tables, service_table: ServiceTable, call: Reques
 
 async def _update_service(ctx: ServiceContext, call: RequestContext, body: ServiceUpdate) -> ServiceShape:
     """Change a service's settings."""
+    cluster = ctx.cluster
+    rollout = Rollout(cluster, offline_hosts(cluster, call))
     outcome = await manage.update(ctx, call.path_value, body)
-    return describe_service(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings)
+    await rollout.confirm([item for kind in SERVICE_KINDS if (item := cluster.store.get(kind, outcome.id))])
+    warnings = rollout.finish(f"service {call.path_value} is updated", outcome.warnings)
+    return describe_service(cluster, ctx.service_table, outcome.id, warnings)
 
 
 async def _remove_service(
     ctx: ServiceContext, declarations: ServiceDeclarationIndex, call: RequestContext
 ) -> ServiceRemoved:
     """Remove a service. If running containers declare it in a label, their hosts create it again."""
-    declarers = declarations.declaring_endpoints(manage.find(ctx.cluster, ctx.service_table, call.path_value))
-    await manage.remove(ctx, call.path_value)
-    if not declarers:
-        return ServiceRemoved(removed=True)
-    warning = f"service {call.path_value} will be created again: container {declarers[0].name} declares it"
-    return ServiceRemoved(removed=True, warnings=[warning])
+    cluster = ctx.cluster
+    name = call.path_value
+    rollout = Rollout(cluster, offline_hosts(cluster, call))
+    try:
+        declarers = declarations.declaring_endpoints(manage.find(cluster, ctx.service_table, name))
+    except NotFound:
+        await rollout.confirm(manage.find_tombstones(cluster, name))
+        if warnings := rollout.finish(f"service {name} is already removed"):
+            return ServiceRemoved(removed=False, warnings=warnings)
+        raise
+    await rollout.confirm([await manage.remove(ctx, name)])
+    warnings = [
+        f"service {name} will be created again: container {each.name} declares it" for each in declarers[:1]
+    ]
+    return ServiceRemoved(removed=True, warnings=rollout.finish(f"service {name} is removed", warnings))
 
 
 async def _check_label(ctx: ServiceContext, call: RequestContext) -> ServiceLabel:
@@ -201,7 +222,7 @@ ROUTES = (
     Route("GET", "/v1/services", _list_services, query=(NETWORK,)),
     Route("POST", "/v1/services", _create_service, "service-create"),
     Route("GET", "/v1/services/{service}", _get_service),
-    Route("PATCH", "/v1/services/{service}", _update_service, "service-update"),
-    Route("DELETE", "/v1/services/{service}", _remove_service, "service-remove"),
+    Route("PATCH", "/v1/services/{service}", _update_service, "service-update", (OFFLINE,)),
+    Route("DELETE", "/v1/services/{service}", _remove_service, "service-remove", (OFFLINE,)),
     Route("GET", "/v1/service-labels/{service}", _check_label, query=LABEL_CHECK),
 )

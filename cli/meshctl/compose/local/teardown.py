@@ -10,7 +10,7 @@ from meshctl.compose.files import history, override
 from meshctl.compose.model import data, networks, placement, survey
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.project import Compose, Project
-from meshctl.errors import Failed, NotFound
+from meshctl.errors import Failed, NotFound, Unconfirmed
 from meshctl.listing import Record
 from meshctl.report import note, warn
 from meshctl.table import abbreviate_names
@@ -72,8 +72,12 @@ def remove_unused_services(client: Client, project: str, names: Collection[str] 
     for service in client.get("services"):
         is_chosen = service["project"] == project and (names is None or service["name"] in names)
         if is_chosen and service["follows_label"] and not service["backends"]:
-            with contextlib.suppress(NotFound):
-                client.delete("services", service["id"])
+            try:
+                client.for_all_hosts().delete("services", service["id"])
+            except NotFound:
+                pass
+            except Unconfirmed:  # without backends, the service gives no access
+                warn(f"service {service['name']} is removed, but not all hosts have confirmed that")
 
 
 def remove_from_cluster(client: Client, me: str, project: Project, foreign: Set[str] = frozenset()) -> None:
