@@ -6,6 +6,7 @@ import click
 
 from meshctl import cutoff
 from meshctl.commands.lifecycle import block_handover_lines
+from meshctl.confirmation import offline_option
 from meshctl.errors import Failed
 from meshctl.group import SuggestingGroup, repeatable_option
 from meshctl.listing import Column, ListTable, Record
@@ -47,15 +48,24 @@ def list_keys(invocation: Invocation) -> list[Record]:
 
 @key.command()
 @leave_out
+@offline_option
 @click.pass_obj
-def rotate(invocation: Invocation, leave_out: bool) -> None:
+def rotate(invocation: Invocation, leave_out: bool, offline: str | None) -> None:
     """Replace the cluster's ring key without downtime.
 
-    Hosts that are off receive the new key when they return. All existing tokens become invalid, but hosts
-    that joined with them remain members.
+    All existing tokens become invalid, but hosts that joined with them remain members. An unreachable host
+    accepts the old tokens until it receives the new key, so the command fails unless all hosts confirm.
     """
-    _, found = invocation.client.post("keys", "rotate", body={"leave_out": leave_out})
+    _, found = invocation.client.for_all_hosts().post(
+        "keys", "rotate", body={"leave_out": leave_out}, offline=offline
+    )
+    _warn_of_offline_hosts(offline, "the old tokens")
     invocation.emit(found, lambda: KEYS.lines(invocation, found))
+
+
+def _warn_of_offline_hosts(offline: str | None, accepted: str) -> None:
+    if offline:
+        warn(f"{format_value(offline.split())}: a host accepts {accepted} until it receives the change")
 
 
 @key.command()
@@ -104,15 +114,19 @@ def trust(invocation: Invocation, key: str) -> None:
 @click.argument("host", type=MEMBER)
 @repeatable_option("--without", type=MEMBER, metavar="HOST", text="Withhold the new key from this host too.")
 @leave_out
+@offline_option
 @click.pass_obj
-def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:
+def expel(
+    invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool, offline: str | None
+) -> None:
     """Remove a stolen, sold or otherwise untrusted host from the cluster.
 
     HOST is a name, an id or an id prefix. The command lists HOST's endpoints and the hosts that will get a
     new ring key, and then asks for the operator code, which `meshctl init` printed.
 
     Within seconds, every other host refuses HOST. Its endpoints are removed, its address blocks are
-    transferred to other hosts, and all existing tokens become invalid.
+    transferred to other hosts, and all existing tokens become invalid. If another host does not confirm
+    that, the expulsion is kept, but the command fails.
     """
     client = invocation.client
     draft = client.get("expel", host, without=" ".join(without) or None)
@@ -126,7 +140,8 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     }  # fmt: skip
     if draft.get("roll"):
         body |= {"roll": draft["roll"], "roll_signature": operators.sign(code, draft["roll_text"])}
-    _, found = client.post("expel", body=body)
+    _, found = client.for_all_hosts().post("expel", body=body, offline=offline)
+    _warn_of_offline_hosts(offline, "the expelled host")
     if found.get("left_out"):
         note(f"left out, until they join with a new token: {format_value(found['left_out'])}")
     if not draft.get("roll"):

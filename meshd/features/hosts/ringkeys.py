@@ -1,7 +1,7 @@
 """Lists, stores and rotates the ring keys (`meshctl key`). node/ringkeys.py distributes them."""
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from pathlib import Path
 
 import msgspec
@@ -12,8 +12,9 @@ from meshd.core.node import Node
 from meshd.core.swim.members import State
 from meshd.core.wire.keys import Keyring, format_keyring
 from meshd.errors import Conflict, StateError, Unavailable
-from meshd.model import HostId, text_first
+from meshd.model import HostId, Item, Kind, text_first
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.rollout import Rollout
 from meshd.system.storage import files
 from meshd.system.storage.bootcopy import RunDirStateCopy
 
@@ -96,6 +97,18 @@ async def create_ring_key(cluster: Cluster, ring_file: KeyringFile) -> None:
     cluster.gossip.pump()
     await ring_file.save(cluster)
     await cluster.writer.commit([record])
+
+
+async def confirm_ring_key(
+    cluster: Cluster, done: str, offline: Set[HostId], *more: Item | None, leave_out: bool
+) -> None:
+    """Wait until all hosts have the records ``more``, and refuse earlier keys' tokens. Raises Unconfirmed."""
+    if leave_out:
+        keyless = {member.id for member in cluster.members.values() if not member.facts.key}
+        offline = {*offline, *keyless, *_hosts_with_other_operator(cluster)}
+    rollout = Rollout(cluster, offline)
+    await rollout.confirm([*cluster.store.all(Kind.RING_KEY), *filter(None, more)])
+    rollout.finish(done)
 
 
 async def rotate_if_exposed(cluster: Cluster, ring_file: KeyringFile) -> None:

@@ -23,11 +23,12 @@ from meshd.features.hosts.reload import Reloaded, preview_reload, reload
 from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberShape, TokenShape
-from meshd.model import text_id
+from meshd.model import Kind, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.http.exchange import Response
 from meshd.system.http.route import (
     NOTHING,
+    OFFLINE,
     SWITCH,
     EmptyShape,
     QueryParameter,
@@ -35,6 +36,7 @@ from meshd.system.http.route import (
     ResponseContent,
     Route,
     json_response,
+    offline_hosts,
 )
 
 ROTATE_EVERYWHERE = ringkeys.RotateRequest()
@@ -122,7 +124,12 @@ async def _expel_host(
 ) -> ExpelledShape:
     """Expel a host that is no longer trusted, and give the others a new key."""
     before = cluster.members.keys() - cluster.gone()
+    offline = offline_hosts(cluster, call)
     member, blocks = await expel.expel(cluster, ring_file, body)
+    expulsion = cluster.store.get(Kind.FORGOTTEN, member.id)
+    await ringkeys.confirm_ring_key(
+        cluster, f"host {member.facts.name} is expelled", offline, expulsion, leave_out=body.leave_out
+    )
     staying = expel.staying(cluster, member.id)
     left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
@@ -154,7 +161,10 @@ async def _rotate_key(
     body: ringkeys.RotateRequest = ROTATE_EVERYWHERE,
 ) -> list[ringkeys.ListedKey]:
     """Give the cluster a new ring key, which invalidates existing tokens."""
-    return await ringkeys.rotate(cluster, ring_file, body)
+    offline = offline_hosts(cluster, call)
+    keys = await ringkeys.rotate(cluster, ring_file, body)
+    await ringkeys.confirm_ring_key(cluster, "the ring key is replaced", offline, leave_out=body.leave_out)
+    return keys
 
 
 async def _get_token(cluster: Cluster, seeds: Seeds, call: RequestContext) -> TokenShape:
@@ -189,11 +199,11 @@ ROUTES = (
     Route("GET", "/v1/members", _list_members, query=(GONE_TOO,)),
     Route("POST", "/v1/forget", _forget_host, "forget"),
     Route("GET", "/v1/expel/{host}", _draft_expulsion, query=(WITHOUT,)),
-    Route("POST", "/v1/expel", _expel_host, "expel"),
+    Route("POST", "/v1/expel", _expel_host, "expel", (OFFLINE,)),
     Route("GET", "/v1/operator", _get_operator),
     Route("POST", "/v1/operator", _trust_operator, "operator-trust"),
     Route("GET", "/v1/keys", _list_keys),
-    Route("POST", "/v1/keys/rotate", _rotate_key, "key-rotate"),
+    Route("POST", "/v1/keys/rotate", _rotate_key, "key-rotate", (OFFLINE,)),
     Route("GET", "/v1/token", _get_token, "token-read"),
     Route("POST", "/v1/invitations", _create_token, "invite"),
     Route("GET", "/v1/tokens", _list_tokens),
