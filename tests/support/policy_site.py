@@ -13,8 +13,8 @@ from tests.support.world import attach
 
 
 class PolicySite(Site):
-    def __init__(self):
-        super().__init__()
+    def __init__(self, hosts=2, world=None):
+        super().__init__(hosts, world)
         for host in self.world.hosts:
             host.kernel.lan = FakeLan(host)
             host.kernel.forget_udp_flows = lambda *_: None
@@ -45,8 +45,8 @@ class PolicySite(Site):
         request = ask(network, 100 + len(cluster.attachments), name=name, labels=labels, allow=allow)
         return await attach(cluster, request)
 
-    async def isolate(self, **body):
-        return await self.ok("POST", "policy/isolations", {"network": "blue", **body})
+    async def isolate(self, offline="", **body):
+        return await self.ok("POST", f"policy/isolations?offline={offline}", {"network": "blue", **body})
 
     async def allow(self, source, to, *ports):
         return await self.ok(

@@ -92,12 +92,53 @@ async def test_isolating_again_switches_audit_mode_and_keeps_the_other_direction
     ]
 
 
+@pytest.mark.parametrize(
+    "enforced, audited",
+    [
+        ({}, {}),
+        ({"reject": True}, {}),
+        ({"egress": True}, {"ingress": True, "egress": True}),
+        ({"select": "tier=x,app=db"}, {"select": "app=db,tier=x"}),
+        ({"select": "app=db"}, {"select": "sql"}),
+    ],
+)
+async def test_an_audit_does_not_lift_an_enforced_isolation_but_a_pause_does(site, enforced, audited):
+    await site.ok(
+        "POST", "services", {"network": "blue", "name": "sql", "ports": ["80"], "selector": ["app=db"]}
+    )
+    await site.isolate(**enforced)
+    refusal = await site.refused("POST", "policy/isolations", {"network": "blue", "audit": True, **audited})
+    assert "--pause" in refusal["hint"]
+    for _ in range(2):
+        await site.isolate(pause=True, **audited)
+        assert {each["audit"] for each in await site.ok("GET", "policy")} == {True}
+
+
+async def test_an_audit_of_other_endpoints_leaves_an_isolation_enforced_and_a_pause_is_refused(site):
+    await site.isolate()
+    refusal = await site.refused(
+        "POST", "policy/isolations", {"network": "blue", "select": "db", "pause": True}
+    )
+    assert "no ingress isolation of db to pause" in refusal["what"]
+    await site.isolate(select="db", audit=True)
+    assert not (await site.judge("web", "db", "1")).allowed
+
+
+async def test_an_audit_does_not_replace_a_policy_that_only_the_kernel_still_has(site):
+    site.cluster.features.policy.enforcer.tables.lost[site.cluster.networks.named("blue")] = {"port"}
+    refusal = await site.refused("POST", "policy/isolations", {"network": "blue", "audit": True})
+    assert "records are lost" in refusal["what"]
+    await site.isolate(pause=True)
+
+
 async def test_changes_on_both_sides_of_a_partition_are_kept_and_the_silent_host_is_named(site):
     other = site.world.hosts[1]
     site.world.cut_off = {other.me}
-    (warning,) = (await site.isolate(select="db"))["warnings"]
+    (warning,) = (await site.isolate(select="db", offline="host2"))["warnings"]
     assert "no confirmation from host2" in warning
-    await other.features.policy.editor.isolate("blue", "web", ingress=True, egress=False, audit=False)
+    await other.features.policy.editor.isolate(
+        "blue", "web", ingress=True, egress=False, audit=False, offline={site.cluster.me}
+    )
     site.world.heal()
     assert [each["select"] for each in await site.ok("GET", "policy")] == ["db", "web"]
 
@@ -105,10 +146,12 @@ async def test_changes_on_both_sides_of_a_partition_are_kept_and_the_silent_host
 async def test_an_isolation_outlives_an_earlier_removal_that_its_host_had_missed(site):
     other = site.world.hosts[1]
     site.world.cut_off = {other.me}
-    (isolation,) = (await site.isolate())["entries"]
+    (isolation,) = (await site.isolate(offline="host2"))["entries"]
     await site.ok("DELETE", f"policy/entries/{isolation['id']}")
     site.world.time += 1
-    await other.features.policy.editor.isolate("blue", "*", ingress=True, egress=False, audit=False)
+    await other.features.policy.editor.isolate(
+        "blue", "*", ingress=True, egress=False, audit=False, offline={site.cluster.me}
+    )
     site.world.heal()
     assert await site.ok("GET", "policy") == [isolation]
 
@@ -171,7 +214,7 @@ async def test_a_forwarding_endpoint_and_an_isolation_exclude_each_other(site):
     await site.run("vpn", host=1, allow=("forwarding",))
     assert "vpn on host2" in (await site.refused("POST", "policy/isolations", {"network": "blue"}))["what"]
     site.world.cut_off = {other.me}
-    await site.isolate()
+    await site.isolate(offline="host2")
     site.world.heal()
     assert "vpn" in update_alarms(other)["policy-forwarding"]
     with pytest.raises(Conflict, match="forwarding"):

@@ -22,7 +22,7 @@ def compared(host, held):
 
 
 async def remove(site, added):
-    await site.ok("DELETE", f"policy/entries/{added['entries'][0]['id']}")
+    await site.ok("DELETE", f"policy/entries/{added['entries'][0]['id']}?offline=host2")
 
 
 async def test_old_records_have_a_removed_rule_and_lack_an_isolation(autojump_clock, site):
@@ -33,7 +33,7 @@ async def test_old_records_have_a_removed_rule_and_lack_an_isolation(autojump_cl
     site.world.down.add(old.me)
     await remove(site, rule)
     assert compared(old, listed(current)) == (["cache"], 0)
-    await site.isolate(select="db")
+    await site.isolate(select="db", offline="host2")
     assert compared(old, listed(current)) == (["cache"], 1)
     assert compared(current, listed(current)) == ([], 0)
 
