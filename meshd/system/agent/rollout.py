@@ -52,7 +52,7 @@ class Rollout:
         self._cluster = cluster
         self._offline = offline
         self._stakeholders: set[HostId] = set()
-        self._silent: set[HostId] = set()
+        self._silent: dict[HostId, str] = {}  # the hosts that gave no answer, and why
         self._errors: dict[HostId, str] = {}  # the hosts whose kernel has refused a change
 
     async def commit(self, items: Sequence[Item]) -> None:
@@ -80,7 +80,9 @@ class Rollout:
                 # A host with the same digest has all the records, so one query about its kernel is enough.
                 own = _digest(items)
                 request = (kind, [*networks])
-                digests, _ = await cluster.peers.query_live_hosts(hosts - self._silent, DIGEST_QUERY, request)
+                digests, _ = await cluster.peers.query_live_hosts(
+                    hosts - self._silent.keys(), DIGEST_QUERY, request
+                )
                 current = {host for host, digest in digests.items() if digest == own}
                 await self._ask(current, items[:1])
                 hosts -= current
@@ -93,18 +95,18 @@ class Rollout:
             for start in range(0, len(records), RECORDS_AT_ONCE):
                 stamps = _stamps(records[start : start + RECORDS_AT_ONCE])
                 answers, errors = await self._cluster.peers.query_live_hosts(
-                    asked - self._silent, QUERY, stamps
+                    asked - self._silent.keys(), QUERY, stamps
                 )
-                self._silent |= errors.keys()
+                self._silent |= errors
                 self._errors |= {host: error for host, error in answers.items() if error}
 
     def unconfirmed(self) -> set[HostId]:
         """Return the stakeholders that have not confirmed, except those that were declared to be off."""
-        return self._stakeholders & ((self._silent - self._offline) | self._errors.keys())
+        return self._stakeholders & ((self._silent.keys() - self._offline) | self._errors.keys())
 
     def warnings(self) -> list[str]:
         """Describe the hosts on which the changes may not be in force."""
-        return self._describe(self._silent | self._errors.keys())
+        return self._describe({*self._silent, *self._errors})
 
     def finish(self, done: str, warnings: Sequence[str] = ()) -> list[str]:
         """Return ``warnings`` and the rollout's own. Raises Unconfirmed unless all stakeholders confirmed.
@@ -125,7 +127,7 @@ class Rollout:
         raise Unconfirmed(
             f"{done}, but access may remain: {'; '.join(self._describe(hosts))}",
             hint,
-            lines=[*warnings, *self._describe((self._silent | self._errors.keys()) - hosts)],
+            lines=[*warnings, *self._describe({*self._silent, *self._errors} - hosts)],
         )
 
     def _describe(self, hosts: Set[HostId]) -> list[str]:
@@ -134,9 +136,10 @@ class Rollout:
         for host in sorted(hosts & self._errors.keys()):
             by_error.setdefault(self._errors[host], []).append(host)
         found = [f"the change is not in force on {names(each)}: {error}" for error, each in by_error.items()]
-        if silent := hosts & self._silent:
+        if silent := hosts & self._silent.keys():
             found.append(
-                f"no confirmation from {names(silent)}, where the change takes effect when it arrives"
+                f"no confirmation from {names(silent)} ({self._silent[min(silent)]}); "
+                "the change takes effect there when it arrives"
             )
         return found
 
