@@ -77,7 +77,10 @@ class Machine:
         request = {"host": host, "number": draft["number"], "roll": draft["roll"]}
         request["signature"] = OPERATOR.sign(bytes.fromhex(draft["text"])).hex()
         request["roll_signature"] = OPERATOR.sign(bytes.fromhex(draft["roll_text"])).hex()
-        await self.ask("POST", "expel", request)
+        # The callers expel while hosts are off or packets are lost, and check the outcome themselves.
+        await self.ask(
+            "POST", "expel", request, offline=" ".join(each.hex() for each in self.cluster.members)
+        )
 
     async def attach(self, name, ip=None, **labels):
         netns = {"cookie": next(self.cookies), "boot_id": self.daemon.cluster.boot_id}

@@ -99,7 +99,10 @@ def test_a_policy_that_the_kernel_cannot_load_cuts_its_endpoints_off(lab1, new_n
         web, client, other = (attach(host, network) for _ in range(3))
         with closing(Server(web.ns, "web")), closing(Server(other.ns, "web")):
             assert reaches(client, web.v4)
-            (host.json("policy", "isolate", network, "--select", web.name, "--ingress", "--egress"))
+            isolated = host.meshctl(
+                "policy", "isolate", network, "--select", web.name, "--ingress", "--egress"
+            )
+            assert (isolated.returncode, "not in force" in isolated.stderr) == (1, True)
             with promise("an isolated endpoint gets only what a rule allows"):
                 assert not reaches(client, web.v4, seconds=SILENCE_S)
                 assert not reaches(web, other.v4, seconds=SILENCE_S)
@@ -117,7 +120,7 @@ def test_a_policy_that_is_refused_for_an_unknown_reason_cuts_its_endpoints_off(l
         with refusing(host, "m_extended_"):
             assert reaches(client, web.v4)
             isolated = host.meshctl("policy", "isolate", network, "--select", web.name, "--ingress")
-            assert "not in force" in isolated.stderr
+            assert (isolated.returncode, "not in force" in isolated.stderr) == (1, True)
             with promise("an isolated endpoint gets only what a rule allows"):
                 assert not reaches(client, web.v4, seconds=SILENCE_S)
             wait_for("status explains it", NOTICED_S, lambda: "cut off" in host.meshctl("status").stdout)
