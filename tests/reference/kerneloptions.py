@@ -31,7 +31,7 @@ On Linux 6.1 and earlier, `CONFIG_NF_CONNTRACK_TIMEOUT` also needs `CONFIG_NFT_O
 | any other | The feature does not work on this host. While the host would use its rules, `status` has one line that names the option |
 
 Cutting endpoints off takes `CONFIG_NET_SCH_INGRESS` and `CONFIG_NET_CLS_BPF`. If one of these is missing as well, the kernel has no way
-to enforce a new isolation on running containers. `meshctl policy isolate` then warns that the change is not in force.
+to enforce a new isolation on running containers. `meshctl policy isolate` then fails, and says that the change is not in force.
 
 If you load a missing module with `modprobe`, meshd uses it within about a minute, without a restart.
 
