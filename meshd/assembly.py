@@ -36,7 +36,6 @@ from meshd.system.agent import eventlog
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.hooks import Hooks
-from meshd.system.agent.rollout import Rollout
 
 
 class EventsFeature(Feature):
@@ -123,7 +122,7 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     guests = GuestsFeature(endpoints.ctx, dns.resolver, policy.handover)
     flows = FlowsFeature(policy.policy_ctx, policy.recorder, dns.resolver.directory)
     sections = [networks.manifest, services.manifest, policy.manifest, clients.manifest, dns.manifest]
-    apply = ApplyFeature(cluster, cluster_lock, policy.editor.lock, lambda: Rollout(cluster), sections)
+    apply = ApplyFeature(cluster, cluster_lock, policy.editor.lock, sections)
     judges = [policy.judge, kubernetes.verdicts.judge]
     diagnose = DiagnoseFeature(
         DoctorContext(cluster, hosts.mtu_watch, monitor.local_checks),

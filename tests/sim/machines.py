@@ -77,10 +77,7 @@ class Machine:
         request = {"host": host, "number": draft["number"], "roll": draft["roll"]}
         request["signature"] = OPERATOR.sign(bytes.fromhex(draft["text"])).hex()
         request["roll_signature"] = OPERATOR.sign(bytes.fromhex(draft["roll_text"])).hex()
-        # The callers expel while hosts are off or packets are lost, and check the outcome themselves.
-        await self.ask(
-            "POST", "expel", request, offline=" ".join(each.hex() for each in self.cluster.members)
-        )
+        await self.ask("POST", "expel", request)
 
     async def attach(self, name, ip=None, **labels):
         netns = {"cookie": next(self.cookies), "boot_id": self.daemon.cluster.boot_id}

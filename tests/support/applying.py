@@ -1,13 +1,16 @@
 """`apply` and `export` on any host in memory."""
 
+from types import SimpleNamespace
+
 from meshd.features.apply.routes import ROUTES, ApplyRequest
 
 _APPLY, _EXPORT = ROUTES
 
 
-async def apply(host, text, **flags):
+async def apply(host, text, offline="", **flags):
+    call = SimpleNamespace(request=SimpleNamespace(query={"offline": offline}))
     request = ApplyRequest(text.encode(), **{"path": "/srv/mesh.toml", **flags})
-    return await _APPLY.handler(*_APPLY.dependencies(host.features.apply), None, request)
+    return await _APPLY.handler(*_APPLY.dependencies(host.features.apply), call, request)
 
 
 async def export(host):

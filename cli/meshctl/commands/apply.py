@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from meshctl.client import Client
+from meshctl.confirmation import offline_option
 from meshctl.errors import Failed, WrongUsage, os_error_text
 from meshctl.output import Invocation, write
 from meshctl.params import reject_repeated_option
@@ -49,9 +50,16 @@ MARKS = {"add": "+", "change": "~", "remove": "-"}
     is_flag=True,
     help="Keep objects that may have been deleted from the file, instead of refusing.",
 )
+@offline_option
 @click.pass_obj
 def apply(
-    invocation: Invocation, file: str, dry_run: bool, prune: bool, remove_extra: bool, keep_extra: bool
+    invocation: Invocation,
+    file: str,
+    dry_run: bool,
+    prune: bool,
+    remove_extra: bool,
+    keep_extra: bool,
+    offline: str | None,
 ) -> None:
     """Make the cluster's networks, services, clients, DNS records and policy match a file.
 
@@ -60,6 +68,8 @@ def apply(
 
     A rule, service, client or DNS name that you delete from the file is removed from the cluster. If meshd
     cannot tell whether such an object came from this file, the command lists it and changes nothing.
+
+    If an affected host does not confirm a restriction, the changes are kept, but the command fails.
     """
     if remove_extra and keep_extra:
         raise WrongUsage("--remove-extra cannot be combined with --keep-extra")
@@ -69,7 +79,7 @@ def apply(
     body["path"] = _printable(_lasting_path(file))[-255:]
     if remove_extra or keep_extra:
         body["extra"] = "keep" if keep_extra else "remove"
-    result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body)[1]
+    result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body, offline=offline)[1]
     warn(*result["warnings"])
     invocation.emit(result, lambda: _change_lines(result))
 

@@ -59,13 +59,9 @@ def rotate(invocation: Invocation, leave_out: bool, offline: str | None) -> None
     _, found = invocation.client.for_all_hosts().post(
         "keys", "rotate", body={"leave_out": leave_out}, offline=offline
     )
-    _warn_of_offline_hosts(offline, "the old tokens")
-    invocation.emit(found, lambda: KEYS.lines(invocation, found))
-
-
-def _warn_of_offline_hosts(offline: str | None, accepted: str) -> None:
     if offline:
-        warn(f"{format_value(offline.split())}: a host accepts {accepted} until it receives the change")
+        warn(f"{format_value(offline.split())}: a host accepts the old tokens until it receives the new key")
+    invocation.emit(found, lambda: KEYS.lines(invocation, found))
 
 
 @key.command()
@@ -114,19 +110,16 @@ def trust(invocation: Invocation, key: str) -> None:
 @click.argument("host", type=MEMBER)
 @repeatable_option("--without", type=MEMBER, metavar="HOST", text="Withhold the new key from this host too.")
 @leave_out
-@offline_option
 @click.pass_obj
-def expel(
-    invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool, offline: str | None
-) -> None:
+def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:
     """Remove a stolen, sold or otherwise untrusted host from the cluster.
 
     HOST is a name, an id or an id prefix. The command lists HOST's endpoints and the hosts that will get a
     new ring key, and then asks for the operator code, which `meshctl init` printed.
 
     Within seconds, every other host refuses HOST. Its endpoints are removed, its address blocks are
-    transferred to other hosts, and all existing tokens become invalid. If another host does not confirm
-    that, the expulsion is kept, but the command fails.
+    transferred to other hosts, and all existing tokens become invalid. A warning names the hosts that do not
+    confirm that.
     """
     client = invocation.client
     draft = client.get("expel", host, without=" ".join(without) or None)
@@ -140,8 +133,9 @@ def expel(
     }  # fmt: skip
     if draft.get("roll"):
         body |= {"roll": draft["roll"], "roll_signature": operators.sign(code, draft["roll_text"])}
-    _, found = client.for_all_hosts().post("expel", body=body, offline=offline)
-    _warn_of_offline_hosts(offline, "the expelled host")
+    _, found = client.for_all_hosts().post("expel", body=body)
+    if hosts := found.get("unconfirmed"):
+        warn(f"no confirmation from {format_value(hosts)}: a host trusts the expelled one until it is back")
     if found.get("left_out"):
         note(f"left out, until they join with a new token: {format_value(found['left_out'])}")
     if not draft.get("roll"):

@@ -5,10 +5,11 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from meshd.features.apply.section import ManifestRunState, PropagationWaiter, Section
+from meshd.features.apply.section import ManifestRunState, Section
 from meshd.features.base import Feature
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
+from meshd.system.agent.rollout import Rollout
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
@@ -33,18 +34,16 @@ class ApplyFeature(Feature):
         cluster: Cluster,
         cluster_lock: ClusterLock,
         edit_lock: trio.Lock,
-        new_rollout: Callable[[], PropagationWaiter],
         sections: Sequence[Callable[[ManifestRunState], Awaitable[Section]]],
     ) -> None:
         self.cluster = cluster
         self.cluster_lock = cluster_lock
         self.edit_lock = edit_lock
-        self._new_rollout = new_rollout
         self._sections = sections
 
-    async def new_run(self, ownership: "Ownership", prune: bool) -> ManifestRunState:
+    async def new_run(self, rollout: Rollout, ownership: "Ownership", prune: bool) -> ManifestRunState:
         """Create a run with a new section from each feature."""
-        run = ManifestRunState(self._new_rollout(), ownership, prune=prune)
+        run = ManifestRunState(rollout, ownership, prune=prune)
         for create in self._sections:
             run.sections.append(await create(run))
         return run

@@ -4,6 +4,7 @@ A file is known by its path. Files are moved, copied and piped, so the path only
 object and refusing the command: it is never the reason to skip an object that the file may have listed.
 """
 
+import functools
 import hashlib
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
@@ -64,6 +65,15 @@ class Ownership:
     def was_listed(self, key: ObjectKey) -> bool:
         """Return whether the file at this path has listed an object."""
         return self._path in self._files.get(key, ())
+
+    def concerns(self, key: ObjectKey) -> bool:
+        """Return whether the file lists or has listed an object, or this run removes it or its contents."""
+        return key in self.listed or self.was_listed(key) or key in self._removals
+
+    @functools.cached_property
+    def _removals(self) -> set[ObjectKey]:
+        keys = {*self.removing, *self.deleted()}
+        return keys | {key.table for key in keys}
 
     def deleted(self) -> list[ObjectKey]:
         """Return the objects that the file no longer lists, whether or not they still exist."""

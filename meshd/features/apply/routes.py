@@ -17,14 +17,15 @@ from meshd.features.apply.tables import UNCHANGED, TomlTable
 from meshd.model import Short
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.http.route import RequestContext, Route
+from meshd.system.agent.rollout import Rollout
+from meshd.system.http.route import OFFLINE, RequestContext, Route, offline_hosts
 
 FORMAT = 1
 WAIT_S = 300.0  # the limit on waiting for `apply` on other hosts, which is half the timeout of meshctl
 ATTEMPTS = 8
 _TOO_LARGE = f"is larger than {APPLY_FILE_MAX_BYTES >> 20} MiB"
 
-NewRun = Callable[[Ownership, bool], Awaitable[ManifestRunState]]  # the second argument is ``prune``
+NewRun = Callable[[Rollout, Ownership, bool], Awaitable[ManifestRunState]]  # the last argument is ``prune``
 
 
 class ApplyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -69,24 +70,33 @@ async def _apply_file(
     """Make the networks, services, clients, DNS records and policy match a file."""
     if body.prune and body.extra == "keep":
         raise BadRequest(f"--prune cannot be combined with --keep-extra{UNCHANGED}", "omit one of them")
+    offline = offline_hosts(cluster, call)
 
     async def start() -> ManifestRunState:
-        return await new_run(
-            Ownership(cluster, body.path, "remove" if body.prune else body.extra), body.prune
-        )
+        ownership = Ownership(cluster, body.path, "remove" if body.prune else body.extra)
+        return await new_run(Rollout(cluster, offline), ownership, body.prune)
 
     run = await start()
     top = await trio.to_thread.run_sync(_read, run, body)
     async with nullcontext() if body.dry_run else cluster_lock.held("apply", WAIT_S), edit_lock:
+        await cluster.peers.catch_up()  # an object that this host has not heard of could not be removed
         await _plan_changes(run, top)
         warnings = [*run.warnings, *run.ownership.warnings]
         if not body.dry_run:
-            warnings += await _execute_with_retry(start, run, body)
+            last = await _execute_with_retry(start, run, body)
+            warnings += dict.fromkeys(last.warnings)
+            if last.rollout.unconfirmed():  # the error takes the place of the list of changes
+                warnings += map(_describe_change, run.differences())
+            warnings = last.rollout.finish("the file is applied", warnings)
     if not top.values:
         warnings.append(f"{body.name} is empty")
     return Applied(
         run.differences(), run.tests_passed, body.dry_run, warnings + _omitted_object_warnings(run)
     )
+
+
+def _describe_change(change: Difference) -> str:
+    return f"done: {change.action} {change.kind} {change.name}: {change.detail}".removesuffix(": ")
 
 
 def _read(run: ManifestRunState, body: ApplyRequest) -> TomlTable:
@@ -121,13 +131,14 @@ async def _plan_changes(run: ManifestRunState, top: TomlTable) -> None:
 
 async def _execute_with_retry(
     start: Callable[[], Awaitable[ManifestRunState]], run: ManifestRunState, body: ApplyRequest
-) -> list[str]:
-    """Make the changes, and plan again if a concurrent command got in their way. Return warnings."""
+) -> ManifestRunState:
+    """Make the changes, and plan again if a concurrent command got in their way. Return the last run."""
     attempts = 0
     while True:
         changes = run.differences()
         try:
-            return await _execute_changes(run)
+            await _execute_changes(run)
+            return run
         except (Conflict, NotFound) as error:
             attempts += 1
             try:
@@ -139,29 +150,31 @@ async def _execute_with_retry(
                 raise
 
 
-async def _execute_changes(run: ManifestRunState) -> list[str]:
-    """Make the changes, and return their warnings. If it raises MeshdError, some may have been made."""
+async def _execute_changes(run: ManifestRunState) -> None:
+    """Make the changes, and have the hosts confirm them. If it raises MeshdError, some may have been made."""
     run.warnings.clear()
     steps = [section.steps() for section in run.sections] if run.differences() else []
     try:
         await run.rollout.commit(run.ownership.records_before_changes())
         for step in (each[stage] for stage in ApplyStage for each in steps if stage in each):
             await step()
-        await run.rollout.commit(run.ownership.records_after_changes())
+        for section in run.sections:
+            await section.confirm()
+        if not run.rollout.unconfirmed():  # otherwise the next run must ask about the removals again
+            await run.rollout.commit(run.ownership.records_after_changes())
     except MeshdError as error:
         error.what = f"{error.cause}; the file may have been applied in part"
         error.partial = True
         again = "apply the file again to finish; --dry-run shows what is left"
         error.hint = f"{error.hint}; then {again}" if error.hint else again
         raise
-    return [*dict.fromkeys(run.warnings), *run.rollout.warnings()]
 
 
 async def _export_file(
     cluster: Cluster, new_run: NewRun, edit_lock: trio.Lock, call: RequestContext
 ) -> Exported:
     """Write the networks, services, clients, DNS records and policy as a file."""
-    run = await new_run(Ownership(cluster), False)
+    run = await new_run(Rollout(cluster), Ownership(cluster), False)
     output = TomlWriter()
     for section in run.sections:
         await section.fetch()
@@ -181,6 +194,6 @@ def _omitted_object_warnings(run: ManifestRunState) -> list[str]:
 
 
 ROUTES = (
-    Route("POST", "/v1/apply", _apply_file, "apply"),
+    Route("POST", "/v1/apply", _apply_file, "apply", (OFFLINE,)),
     Route("GET", "/v1/export", _export_file),
 )

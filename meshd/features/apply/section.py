@@ -2,16 +2,16 @@
 
 import enum
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar, Literal, Protocol, TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
 
 import msgspec
 
-from meshd.model import Item
+from meshd.system.agent.rollout import Rollout
 
 if TYPE_CHECKING:
     from meshd.features.apply.output import TomlWriter
-    from meshd.features.apply.ownership import Ownership
+    from meshd.features.apply.ownership import ObjectKey, Ownership
     from meshd.features.apply.tables import SourceFile, TomlTable
 
 S = TypeVar("S", bound="Section")
@@ -47,23 +47,10 @@ class ApplyStage(enum.Enum):
 Steps = Mapping[ApplyStage, Callable[[], Awaitable[None]]]
 
 
-class PropagationWaiter(Protocol):
-    """Waits until changes are in force on all hosts."""
-
-    async def commit(self, items: Sequence[Item]) -> None:
-        """Write records, and wait for them."""
-
-    async def confirm(self, items: Sequence[Item]) -> None:
-        """Wait for records that have been written."""
-
-    def warnings(self) -> list[str]:
-        """Describe the hosts that have not confirmed the changes."""
-
-
 class ManifestRunState:
     """The state that the sections share during one export, or one attempt to apply a file."""
 
-    def __init__(self, rollout: PropagationWaiter, ownership: "Ownership", *, prune: bool) -> None:
+    def __init__(self, rollout: Rollout, ownership: "Ownership", *, prune: bool) -> None:
         self.rollout = rollout
         self.ownership = ownership  # decides about the objects that the file does not have, without ``prune``
         self.prune = prune  # all objects that the file does not have are to be removed
@@ -75,6 +62,10 @@ class ManifestRunState:
     def section(self, form: type[S]) -> S:
         """Return another feature's section, which must precede the caller's (meshd/assembly.py)."""
         return next(each for each in self.sections if isinstance(each, form))
+
+    def concerns(self, key: "ObjectKey") -> bool:
+        """Return whether the file has, or had, a network or a DNS name, or removes any of its objects."""
+        return self.prune or self.ownership.concerns(key)
 
     def keys_under(self, parent: str) -> list[str]:
         """Return the keys of all sections with this ``parent``."""
@@ -93,8 +84,8 @@ class ManifestRunState:
 class Section(ABC):
     """One feature's part of the file, for one ``ManifestRunState``.
 
-    `apply` calls the methods from ``read`` to ``steps`` in order, each on all sections before the next. Only
-    the steps may change anything. `export` calls ``fetch``, ``load`` and ``export``.
+    `apply` calls the methods from ``read`` to ``confirm`` in order, each on all sections before the next.
+    Only the steps may change anything. `export` calls ``fetch``, ``load`` and ``export``.
     """
 
     parent: ClassVar[str] = ""  # "network" if the keys are within [network.NAME]; "" for the top level
@@ -121,6 +112,9 @@ class Section(ABC):
     @abstractmethod
     def steps(self) -> Steps:
         """Return the functions that make the changes. None runs if no section has reported a difference."""
+
+    async def confirm(self) -> None:  # noqa: B027 - it is optional
+        """Have the hosts confirm the file's restrictions, including those that an earlier run has written."""
 
     @abstractmethod
     def export(self, output: "TomlWriter") -> None:

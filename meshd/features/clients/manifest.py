@@ -101,7 +101,8 @@ class ClientSection(Section):
                         target.departing.add(id_)
 
     def _check_hosts_answer(self, source: SourceFile) -> None:
-        """Raise Unavailable if a client is to be removed from a host that does not answer."""
+        """Raise Unavailable if a client is to be removed from a silent host that is not known to be off."""
+        offline = {self._ctx.cluster.host_name(host) for host in self._run.rollout.offline}
         ending = {_object_key(each.network, each.name, each.host) for each in self._remove}
         # A silent host's client may have no endpoint, and then only the file's earlier version shows it.
         present = {_object_key(each.network, each.name, each.host) for each in self._present}
@@ -110,11 +111,20 @@ class ClientSection(Section):
         )
         for key in sorted(ending):
             name, _, host = key.name.partition("@")
-            if host in self._silent:
+            if host in self._silent and host in offline:
+                self._remove = [each for each in self._remove if each.host != host]
+                self._run.ownership.postponed.add(key)
+                self._run.warnings.append(
+                    f"client {key.network}/{name} is not removed; apply the file again when {host} is back"
+                )
+            elif host in self._silent:
                 with source.at():
                     what = f"client {key.network}/{name} cannot be removed: {self._silent[host]}"
-                    hint = f"try again when meshd answers on {host}; if that host is permanently off"
-                    raise Unavailable(what, f"{hint}: {shell.forget_host_command(host)}")
+                    raise Unavailable(
+                        what,
+                        f"try again when meshd answers on {host}; if it is known to be off, add --offline "
+                        f"{host}; if it is permanently off: {shell.forget_host_command(host)}",
+                    )
 
     async def check(self, source: SourceFile) -> None:
         """The new clients' networks, names and ports must be usable."""

@@ -8,7 +8,7 @@ from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, 
 from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.dns import records
 from meshd.features.dns.records import RecordRequest, StaticNames, parse_address, parse_name
-from meshd.model import text_ip
+from meshd.model import DnsRecord, Kind, text_ip
 from meshd.system.agent.cluster import Cluster
 
 
@@ -53,6 +53,16 @@ class DnsSection(Section):
             await records.add(self._cluster, RecordRequest(name, text_ip(ip)))
         for name, ip in self._remove:
             await records.remove(self._cluster, name, text_ip(ip))
+
+    async def confirm(self) -> None:
+        tombstones = [
+            item
+            for item in self._cluster.store.all(Kind.RECORD)
+            if item.dead
+            and isinstance(item.body, DnsRecord)
+            and self._run.concerns(ObjectKey("", "dns", item.body.name))
+        ]
+        await self._run.rollout.confirm(tombstones)
 
     def export(self, output: TomlWriter) -> None:
         for name, ips in sorted(self._present.items()):

@@ -100,15 +100,15 @@ async def create_ring_key(cluster: Cluster, ring_file: KeyringFile) -> None:
 
 
 async def confirm_ring_key(
-    cluster: Cluster, done: str, offline: Set[HostId], *more: Item | None, leave_out: bool
-) -> None:
-    """Wait until all hosts have the records ``more``, and refuse earlier keys' tokens. Raises Unconfirmed."""
+    cluster: Cluster, offline: Set[HostId], *more: Item | None, leave_out: bool
+) -> Rollout:
+    """Wait until all hosts have the records ``more``, and refuse earlier keys' tokens."""
     if leave_out:
         keyless = {member.id for member in cluster.members.values() if not member.facts.key}
         offline = {*offline, *keyless, *_hosts_with_other_operator(cluster)}
     rollout = Rollout(cluster, offline)
     await rollout.confirm([*cluster.store.all(Kind.RING_KEY), *filter(None, more)])
-    rollout.finish(done)
+    return rollout
 
 
 async def rotate_if_exposed(cluster: Cluster, ring_file: KeyringFile) -> None:

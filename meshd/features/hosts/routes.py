@@ -124,17 +124,17 @@ async def _expel_host(
 ) -> ExpelledShape:
     """Expel a host that is no longer trusted, and give the others a new key."""
     before = cluster.members.keys() - cluster.gone()
-    offline = offline_hosts(cluster, call)
     member, blocks = await expel.expel(cluster, ring_file, body)
     expulsion = cluster.store.get(Kind.FORGOTTEN, member.id)
-    await ringkeys.confirm_ring_key(
-        cluster, f"host {member.facts.name} is expelled", offline, expulsion, leave_out=body.leave_out
-    )
+    rollout = await ringkeys.confirm_ring_key(cluster, set(), expulsion, leave_out=body.leave_out)
+    unconfirmed = sorted(map(cluster.host_name, rollout.unconfirmed()))
     staying = expel.staying(cluster, member.id)
     left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
     waiting = forget.members_blocking_takeover(cluster)
-    return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
+    return ExpelledShape(
+        text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out, unconfirmed
+    )
 
 
 async def _get_operator(cluster: Cluster, call: RequestContext) -> operators.Operator:
@@ -163,7 +163,8 @@ async def _rotate_key(
     """Give the cluster a new ring key, which invalidates existing tokens."""
     offline = offline_hosts(cluster, call)
     keys = await ringkeys.rotate(cluster, ring_file, body)
-    await ringkeys.confirm_ring_key(cluster, "the ring key is replaced", offline, leave_out=body.leave_out)
+    rollout = await ringkeys.confirm_ring_key(cluster, offline, leave_out=body.leave_out)
+    rollout.finish("the ring key is replaced")
     return keys
 
 
@@ -199,7 +200,7 @@ ROUTES = (
     Route("GET", "/v1/members", _list_members, query=(GONE_TOO,)),
     Route("POST", "/v1/forget", _forget_host, "forget"),
     Route("GET", "/v1/expel/{host}", _draft_expulsion, query=(WITHOUT,)),
-    Route("POST", "/v1/expel", _expel_host, "expel", (OFFLINE,)),
+    Route("POST", "/v1/expel", _expel_host, "expel"),
     Route("GET", "/v1/operator", _get_operator),
     Route("POST", "/v1/operator", _trust_operator, "operator-trust"),
     Route("GET", "/v1/keys", _list_keys),

@@ -88,6 +88,7 @@ class ExpelledShape(ForgottenShape, frozen=True):
     # The names of the staying hosts whose meshd is too old to reject hosts that the expulsion left out.
     not_upgraded: list[str] = []
     left_out: list[str] = []  # the members, other than the expelled host, that need a new token to return
+    unconfirmed: list[str] = []  # the members that may still trust the expelled host
 
 
 class DrainShape(msgspec.Struct, frozen=True, omit_defaults=True):

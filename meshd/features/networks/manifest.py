@@ -206,6 +206,10 @@ class NetworkSection(Section):
                         self._cluster, self._encrypter, target.id.hex(), update
                     )
 
+    def concerned_ids(self) -> list[NetworkId]:
+        """Return the networks whose restrictions the hosts must confirm."""
+        return [each.id for name, each in self.targets.items() if self._run.concerns(ObjectKey(name))]
+
     def networks_to_export(self) -> dict[str, NetworkTarget]:
         """Return the networks that an export has, sorted by name."""
         return {name: each for name, each in sorted(self.targets.items()) if not each.network.removing}

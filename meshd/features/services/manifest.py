@@ -194,6 +194,9 @@ class ServiceSection(Section):
                 self._run.warnings += (await manage.update(self._ctx, path, update, phase=phase)).warnings
         return [service_id(network, name) for name in changed]
 
+    async def confirm(self) -> None:
+        await self._run.rollout.confirm_stored([Kind.SERVICE], self._networks.concerned_ids())
+
     def export(self, output: TomlWriter) -> None:
         for network, target in self._networks.networks_to_export().items():
             for id_, service in sorted(self._present[target.id].items(), key=lambda each: each[1].name):

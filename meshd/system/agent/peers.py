@@ -71,10 +71,14 @@ class PeerTransports:
         except NotFound as error:
             if error.partial:
                 raise
-            await self._catch_up.get()
+            await self.catch_up()
             if self.tables.store.digest == digest:
                 raise
         return await attempt()
+
+    async def catch_up(self) -> None:
+        """Fetch any records that this host has missed from a few peers."""
+        await self._catch_up.get()
 
     async def _sync_with_neighbours(self) -> None:
         node = self.gossip.node

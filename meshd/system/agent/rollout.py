@@ -50,7 +50,7 @@ class Rollout:
 
     def __init__(self, cluster: Cluster, offline: Set[HostId] = frozenset()) -> None:
         self._cluster = cluster
-        self._offline = offline
+        self.offline = offline
         self._stakeholders: set[HostId] = set()
         self._silent: dict[HostId, str] = {}  # the hosts that gave no answer, and why
         self._errors: dict[HostId, str] = {}  # the hosts whose kernel has refused a change
@@ -66,11 +66,8 @@ class Rollout:
         self._stakeholders |= _stakeholders(self._cluster, items)
         await self._ask(enforcing_hosts(self._cluster), items)
 
-    async def confirm_stored(self, kinds: Iterable[int], networks: Collection[NetworkId] = ()) -> None:
-        """Wait until the stakeholders enforce all records and tombstones of ``kinds`` on ``networks``.
-
-        Records that belong to no network, such as static DNS names, are all included.
-        """
+    async def confirm_stored(self, kinds: Iterable[int], networks: Collection[NetworkId]) -> None:
+        """Wait until the stakeholders enforce all records and tombstones of ``kinds`` on ``networks``."""
         cluster = self._cluster
         for kind in kinds:
             items = _stored_records(cluster, kind, networks)
@@ -102,7 +99,7 @@ class Rollout:
 
     def unconfirmed(self) -> set[HostId]:
         """Return the stakeholders that have not confirmed, except those that were declared to be off."""
-        return self._stakeholders & ((self._silent.keys() - self._offline) | self._errors.keys())
+        return self._stakeholders & ((self._silent.keys() - self.offline) | self._errors.keys())
 
     def warnings(self) -> list[str]:
         """Describe the hosts on which the changes may not be in force."""
@@ -195,7 +192,7 @@ def _wider_versions(tables: Tables, item: Item, now: Service) -> list[Service] |
 
 
 def _stored_records(tables: Tables, kind: int, networks: Collection[NetworkId]) -> list[Item]:
-    wanted = {None, *networks}
+    wanted = set(networks)
     return [item for item in tables.store.all(kind) if getattr(item.body, "network", None) in wanted]
 
 

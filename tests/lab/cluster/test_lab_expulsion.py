@@ -57,7 +57,7 @@ def test_nothing_stands_that_an_expelled_host_did_through_a_member_that_missed_i
     plug(first, False)
     victim.kill()
     wait_failed(thief, "host1", "host4")
-    first.json("expel", "host2", "--offline", "host3", "--offline", "host4")
+    assert first.json("expel", "host2")["unconfirmed"] == ["host3", "host4"]
 
     for command in (
         "forget host1 --fenced", "forget host4 --fenced", "network rm green", "network create red",
@@ -125,7 +125,7 @@ def test_hosts_get_back_in_after_the_key_and_the_operator_have_changed(lab: Lab)
     for host in (emptied, thief):
         run(host, trust.replace("KEY", replaced["key"]))
     wait_for("the warning ends", MEET_S, lambda: "operator keys" not in str(emptied.status()["health"]))
-    first.json("expel", "host4", "--leave-out", "--offline", "host3")
+    first.json("expel", "host4", "--leave-out")
     wait_for("an honest daemon ends", MEET_S, lambda: not thief.alive)
 
     emptied.stop()

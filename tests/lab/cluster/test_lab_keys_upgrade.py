@@ -90,8 +90,8 @@ def test_a_cluster_is_upgraded_host_by_host_and_steps_back(lab: Lab, old: Path) 
     together(one, two, three, five)
 
     # It expels with a roll, and names the hosts that do not enforce it. They follow the new key and go on
-    # working. Their release cannot confirm a change.
-    done = one.meshctl("expel", "host5", "--offline", "host2", "--offline", "host3")
+    # working.
+    done = one.meshctl("expel", "host5")
     assert re.search("warning: not upgraded: host2, ?host3;", done.stderr), done.stderr
     together(one, two, three)
     five.stop()

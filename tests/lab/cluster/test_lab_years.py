@@ -87,8 +87,7 @@ class Machine:
             raise RefusedError(f"{self.name}: {error}; {error.hint}") from error
 
     async def expel(self, host):
-        off = [each["id"] for each in self.host.get("members") if each["state"] != "alive"]
-        self.host.json("expel", host, *(f"--offline={each}" for each in off))
+        self.host.json("expel", host)
 
     async def attach(self, name, ip=None, app=""):
         ns = self.host.lab.container(wires.new_id())

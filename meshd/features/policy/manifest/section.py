@@ -35,6 +35,7 @@ from meshd.features.policy.model.selectors import NAME_PREFIX, Selector, Selecto
 from meshd.features.policy.model.servicepeers import policy_service
 from meshd.features.services.manifest import NetworkServiceChanges, ServiceSection
 from meshd.model import Isolation, NetworkId
+from meshd.system.agent.rollout import POLICY_KINDS
 
 
 class PolicySection(Section):
@@ -169,6 +170,9 @@ class PolicySection(Section):
                     step, local=target.network.driver == "bridge", now_ms=now_ms
                 )
             await self._run.rollout.commit(items)
+
+    async def confirm(self) -> None:
+        await self._run.rollout.confirm_stored(POLICY_KINDS, self._networks.concerned_ids())
 
     def export(self, output: TomlWriter) -> None:
         for name, target in self._networks.networks_to_export().items():

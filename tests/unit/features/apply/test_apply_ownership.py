@@ -65,6 +65,31 @@ async def test_another_host_removes_what_was_deleted(site):
     assert await existing(site) == "b"
 
 
+async def test_a_host_that_has_missed_the_earlier_version_still_removes_its_objects(site, autojump_clock):
+    await site.apply(manifest("a"))
+    site.world.gossip = False
+    await site.ask("POST", "/v1/apply?offline=host2", file(manifest("a", "b")))
+    site.world.gossip = True
+    await applying.apply(site.world.hosts[1], manifest("a"))
+    assert await existing(site) == "a"
+
+
+@pytest.mark.parametrize(
+    "deleted",
+    ["allow = {from='a', to='b'}", "service.a = {ports=80, publish=80}", "[dns]\na = '192.0.2.1'"],
+)
+async def test_a_removal_fails_on_every_run_until_the_host_has_confirmed_it(site, deleted):
+    await site.apply(f"[network.blue]\n{deleted}")
+    site.world.cut_off = {site.world.hosts[1].me}
+    for changes in (1, 0):
+        _, answer = await site.ask("POST", "/v1/apply", file("[network.blue]"))
+        assert (answer["code"], "host2" in answer["error"]) == ("unconfirmed", True)
+        assert sum(line.startswith("done: remove") for line in answer.get("lines", ())) == changes
+    await site.apply("[network.red]", path=OTHER)
+    site.world.heal()
+    assert (await site.apply("[network.blue]"))["warnings"] == []
+
+
 async def test_an_object_that_is_added_again_by_hand_no_longer_belongs_to_the_file(site):
     await site.apply(manifest("a", "b"))
     await site.apply(manifest("b"))

@@ -333,6 +333,7 @@ async def test_a_deleted_client_is_not_forgotten_while_its_host_is_off_and_it_ha
     site.world.down.add(site.one.me)
     with pytest.raises(Unavailable, match="client blue/laptop cannot be removed: host host1 is down"):
         await site.apply("[network.blue]", site.two)
+    assert "is not removed" in (await site.apply("[network.blue]", site.two, offline="host1")).warnings[0]
     site.world.down.clear()
     assert changes(await site.apply("[network.blue]", site.two)) == [("remove", "client", "blue/laptop")]
 

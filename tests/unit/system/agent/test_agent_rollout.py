@@ -8,10 +8,10 @@ from meshd.model import Kind, Rule
 from meshd.system.agent import rollout
 from meshd.system.agent.rollout import Rollout
 from tests.support.api_site import Site
-from tests.support.policy_site import PolicySite
+from tests.support.policy_site import PolicySite, file
 
 SERVICE = {"network": "blue", "name": "sql", "ports": ["80"], "selector": ["app=db"]}
-RESTRICTIONS = ["isolate", "policy rm", "service rm", "service update", "dns rm", "key rotate"]
+RESTRICTIONS = ["isolate", "policy rm", "service rm", "service update", "dns rm", "apply", "key rotate"]
 
 
 @pytest.fixture
@@ -25,7 +25,9 @@ async def prepare(site, command):
     (rule,) = (await site.allow("web", "db"))["entries"]
     await site.ok("POST", "services", SERVICE)
     await site.ok("POST", "dns", {"name": "printer", "address": "192.0.2.9"})
+    await site.apply("[network.blue]\nallow = {from='cache', to='db'}\n[network.red]", extra="keep")
     return {
+        "apply": ("POST", "/v1/apply", file("[network.red]")),
         "isolate": ("POST", "/v1/policy/isolations", {"network": "blue"}),
         "policy rm": ("DELETE", f"/v1/policy/entries/{rule['id'][:8]}", None),
         "service rm": ("DELETE", "/v1/services/sql", None),
@@ -67,17 +69,17 @@ async def test_only_the_named_offline_host_is_excused(site, command):
     assert_unconfirmed(await site.ask(method, f"{path}?offline=host2", body), "host3")
     status, answer = await site.ask(method, f"{path}?offline=host3", body)
     assert status == 200
-    assert command == "key rotate" or "host3" in answer["warnings"][0]
+    assert command == "key rotate" or "host3" in answer["warnings"][-1]
 
 
 @pytest.mark.parametrize("command", RESTRICTIONS[:-1])
 async def test_a_silent_host_without_a_stake_causes_only_a_warning(site, command):
     request = await prepare(site, command)
     site.world.down = {site.world.hosts[1].me}
-    for _ in range(2):
+    for _ in range(1 if command == "apply" else 2):  # a run without changes asks only the stakeholders
         status, answer = await site.ask(*request)
         assert status < 300
-        assert "no confirmation from host2" in answer["warnings"][0]
+        assert "no confirmation from host2" in answer["warnings"][-1]
 
 
 async def test_a_change_that_only_gives_access_causes_only_a_warning(site):
