@@ -275,6 +275,6 @@ def test_cnis_bandwidth_plugin_can_still_limit_an_isolated_container(lab2, new_n
     runtime.add("limited", f"/run/netns/{lab2.container('limited')}", bandwidth=limit)
     port = runtime.add("free", f"/run/netns/{lab2.container('free')}")["interfaces"][0]["name"]
     wait_for("the barrier on the other port", 60, lambda: port in filters(host))
-    wait_for("the alarm", 60, lambda: "refuses the policy's tc filters" in str(host.status()))
+    wait_for("the alarm", 60, lambda: "refuses meshd's tc filters" in str(host.status()))
     runtime.delete("limited")
     runtime.delete("free")
