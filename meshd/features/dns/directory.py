@@ -1,7 +1,7 @@
 """Answers queries from the cluster's current state, and identifies the sender of a query."""
 
 import functools
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Set
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence, Set
 from typing import Protocol
 
 import msgspec
@@ -16,10 +16,12 @@ from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.core.state.readiness import RemoteReachability
 from meshd.core.swim.members import State
 from meshd.features.dns import message
+from meshd.features.dns.formernames import FormerNames
 from meshd.features.dns.message import Answer, Question, Reply
 from meshd.features.dns.projectnames import ProjectNames
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.resolvconf import HostResolvers
+from meshd.features.dns.searchguard import empty_reply, short_name
 from meshd.features.dns.snapshot import ContainerView, NameSnapshot, NetworkNames
 from meshd.features.dns.watch import LookupWatcher, ReplyLog
 from meshd.features.dns.zone import QuerySender, ServiceNames, Zone, network_contains_ip
@@ -53,6 +55,8 @@ class NameDirectory:
         self, cluster: Cluster, static_names: StaticNames, resolvers: HostResolvers, state_dir: str
     ) -> None:
         self.projects = ProjectNames(cluster.me, state_dir, self.forget)
+        self.former_names = FormerNames(state_dir, cluster.clock, cluster.networks)
+        self.former_names.listeners.append(self.forget)
         self._cluster = cluster
         self._static_names = static_names
         self.resolvers = resolvers
@@ -135,31 +139,66 @@ class NameDirectory:
     def reply_for_container(
         self, container: ProxiedContainer, client: QuerySender, question: Question, *, tcp: bool
     ) -> Reply | None:
-        """Like ``reply_to``, but keep a resolver from finding a stopped container in a search domain."""
-        for domain in (container.search or self.resolvers.search) if client.reserved else ():
-            short = question.name.removesuffix(f".{domain}")
-            was_asked = short != question.name and any(each.name == short for each in container.recent)
-            if was_asked and self.is_vacant(client, short):
-                question = question._replace(name=short)
-        return self.reply_to(client, question, tcp=tcp)
+        """Like ``reply_to``, but keep a resolver from finding a cluster name in a search domain."""
+        domains = container.search or self.resolvers.guarded
+        reply = self.reply_to(client, question, tcp=tcp)
+        return self._guard_search(container.endpoints, client, question, reply, domains) or reply
+
+    def _guard_search(
+        self,
+        source: str | frozenset[EndpointId],
+        client: QuerySender,
+        question: Question,
+        reply: Reply | None,
+        domains: Sequence[str],
+    ) -> Reply | None:
+        """Return the empty reply to a question that starts or continues a search for a cluster name.
+
+        ``reply`` is the zone's reply. The result must not be cached, because the container's ``SearchGuard``
+        has to see every such question.
+        """
+        if client.namespace or question.type not in (message.A, message.AAAA):
+            return None
+        now = self._cluster.clock.now()
+        guard = self.log_of(source).guard
+        if reply is None:
+            return empty_reply(question) if guard.blocks(question, domains, now) else None
+        answer = self._answer(client, question.name, question.type)
+        if answer and not answer.count and self._answer(client, short_name(question.name), question.type):
+            guard.note(question, now)
+            return reply
+        return None
+
+    def addresses_of(self, client: QuerySender, name: str) -> Collection[bytes]:
+        """Return the addresses that a short name has for a client."""
+        return self._current_zone().ips(name, client) or ()
+
+    def is_withheld(self, client: QuerySender, name: str) -> bool:
+        """Return whether a short name has no address, and is not relayed because a container has had it."""
+        return self._current_zone().is_withheld(name, client) and not self.addresses_of(client, name)
+
+    def names_on(self, network: NetworkId) -> list[str]:
+        """Return the names of a network's endpoints and services, and its former names."""
+        names = self._names_on_network(network)
+        return names.endpoints + names.services
 
     def is_vacant(self, client: QuerySender, name: str) -> bool:
         """Return whether a short name is the cluster's, but leads to no address now."""
         return self._current_zone().is_vacant(name, client)
 
     def _view(self, client: QuerySender, container: ProxiedContainer) -> ContainerView:
-        replies = (
-            (each, self.reply_for_container(container, client, each, tcp=False)) for each in container.recent
-        )
+        replies = ((each, self.reply_to(client, each, tcp=False)) for each in container.recent)
         vacant = [name for _, name in client.reserved if self.is_vacant(client, name)]
         packed = [(question, reply.pack(bytes(2))) for question, reply in replies if reply]
-        return ContainerView([id_.hex() for id_ in client.networks], client.search, packed, vacant)
+        domains = container.search or self.resolvers.guarded
+        return ContainerView([id_.hex() for id_ in client.networks], client.search, packed, vacant, domains)
 
     def _names_on_network(self, id_: NetworkId) -> NetworkNames:
         network = self._cluster.networks[id_]
         services = self._services.on(id_) if self._services else []
         subnets = [each.cidr for each in network.subnets]
-        return NetworkNames(f".{network.name.lower()}", subnets, self._names.on(id_), services)
+        endpoints = [*self._names.on(id_), *self.former_names.on(id_)]
+        return NetworkNames(f".{network.name.lower()}", subnets, endpoints, services)
 
     async def load(self) -> None:
         """Load all endpoints' names at start-up.
@@ -200,7 +239,11 @@ class NameDirectory:
         if client is None or question is None:
             return message.error(request, message.REFUSED) if client is None or client.internal else None
         self.askers.add(source)
-        if (reply := self.reply_to(client, question, tcp=tcp)) is None:
+        reply = self.reply_to(client, question, tcp=tcp)
+        domains = () if client.search else self.resolvers.guarded  # the zone answers in ``client.search``
+        if domains and (guarded := self._guard_search(source, client, question, reply, domains)):
+            return guarded.pack(request)
+        if reply is None:
             return None
         if not (tcp or ((watch := self.watch_of(source)) and watch.wants(request))):
             self._count_cached_bytes(2 * len(request))
@@ -209,17 +252,19 @@ class NameDirectory:
 
     def reply_to(self, client: QuerySender, question: Question, *, tcp: bool) -> Reply | None:
         """Return meshd's reply to a client's question, or None if the name is not meshd's to answer."""
-        key = client, question.name, question.type
-        answer = self._answers.get(key)
-        if answer is None:
-            answer = self._current_zone().answer(question.name, question.type, client)
-            if answer is None:
-                return None
-            self._count_cached_bytes(len(answer.data) + RECORD_BYTES * answer.count)
-            self._answers[key] = answer
+        if (answer := self._answer(client, question.name, question.type)) is None:
+            return None
         if question.edns:
             answer = Answer(message.BADVERS)
         return Reply(question, answer, message.MESSAGE_MAX_BYTES if tcp else question.size)
+
+    def _answer(self, client: QuerySender, name: str, kind: int) -> Answer | None:
+        key = client, name, kind
+        answer = self._answers.get(key)
+        if answer is None and (answer := self._current_zone().answer(name, kind, client)) is not None:
+            self._count_cached_bytes(len(answer.data) + RECORD_BYTES * answer.count)
+            self._answers[key] = answer
+        return answer
 
     def _count_cached_bytes(self, size: int) -> None:
         if self._cached_bytes > CACHE_MAX_BYTES:
@@ -234,7 +279,15 @@ class NameDirectory:
             reach = RemoteReachability(
                 failed | self._off, self._broken, data_locations=cluster.data_locations
             )
-            self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
+            self._zone = Zone(
+                self._names,
+                cluster.endpoints,
+                cluster.networks,
+                static,
+                reach,
+                self._services,
+                self.former_names.on,
+            )
         return self._zone
 
     def client(self, source: str) -> QuerySender | None:

@@ -75,6 +75,8 @@ class DnsFeature(Feature):
                 resolver.reinstall_redirect()
             resolver.forget()
 
+        named = (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT, Kind.SERVICE, Kind.LOCAL_SERVICE)
+        yield Hooks(index=dict.fromkeys(named, resolver.directory.former_names.index))
         yield Hooks(
             index={
                 Kind.RECORD: self.static_names.follow,

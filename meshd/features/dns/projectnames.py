@@ -4,7 +4,6 @@ A stopped container has no record, so each host saves the names that it has seen
 project when the project's last container on this host is removed, as by `docker compose down`.
 """
 
-import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from meshd.core.state.labels import Labels, to_mapping
 from meshd.core.state.names import name_and_aliases
 from meshd.core.state.store import Change
 from meshd.errors import StateError
+from meshd.features.dns.formernames import NOT_KEPT
 from meshd.model import Endpoint, HostId
 from meshd.system.storage import files
 
@@ -26,8 +26,6 @@ FILE = "compose-names.json"  # in state_dir
 PROJECTS_MAX = 256  # not counting those with containers on this host
 NAMES_MAX = 512  # per project
 SAVE_PAUSE_S = 0.5
-# Docker's short id never returns, and an alias with a dot may also be an outside name.
-_NOT_RESERVED = re.compile(r"[0-9a-f]{12}|.*\..*")
 
 
 class ProjectNames:
@@ -72,9 +70,7 @@ class ProjectNames:
             return  # `compose down` on another host must not bring back the names that this host forgot
         seen = self._seen.get(origin.project, [])
         names = (
-            (endpoint.network, each)
-            for each in name_and_aliases(endpoint)
-            if not _NOT_RESERVED.fullmatch(each)
+            (endpoint.network, each) for each in name_and_aliases(endpoint) if not NOT_KEPT.fullmatch(each)
         )
         if new := [each for each in names if each not in seen]:
             self._seen[origin.project] = [*seen, *new][-NAMES_MAX:]

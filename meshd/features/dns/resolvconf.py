@@ -35,6 +35,7 @@ class HostResolvers:
         self.redirected: list[str] = []  # all resolvers that a container may use, newest first
         self.current: list[str] = []  # those of them that are not merely remembered
         self.search: list[str] = []
+        self.guarded: list[str] = []  # ``search``, or else the host name's domain, which is libc's default
         self.sets_ndots = False
         self._texts: list[str] = []
 
@@ -57,6 +58,7 @@ class HostResolvers:
         ]
         domains = (each.strip(".").lower() for each in _keyword_values(known, "search", "domain"))
         self.search = [*dict.fromkeys(filter(None, domains))][:REMEMBERED_MAX]
+        self.guarded = self.search or socket.gethostname().lower().split(".", 1)[1:]
         options = _keyword_values(texts[0], "options")
         self.sets_ndots = any(each.startswith("ndots:") and each != "ndots:0" for each in options)
         try:

@@ -169,6 +169,7 @@ class Resolver:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.directory.follow)
             nursery.start_soon(self.directory.projects.save_on_change)
+            nursery.start_soon(self.directory.former_names.run)
             nursery.start_soon(self._maintain_redirect)
             nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)

@@ -14,7 +14,7 @@ class NetworkNames(msgspec.Struct, frozen=True):
 
     suffix: str  # a dot and the network's name
     subnets: list[str]
-    endpoints: list[str]
+    endpoints: list[str]  # including the network's former names
     services: list[str]
 
 
@@ -25,6 +25,7 @@ class ContainerView(msgspec.Struct, frozen=True):
     search: tuple[str, ...]  # see zone.QuerySender
     replies: list[tuple[Question, bytes]]  # the current UDP replies to its recent questions
     vacant: list[str] = []  # the names of its Compose project's stopped containers
+    domains: list[str] = []  # its search domains
 
 
 class NameSnapshot(msgspec.Struct, frozen=True):

@@ -18,6 +18,7 @@ import trio
 
 from meshd.features.dns import message
 from meshd.features.dns.proxy import DOCKER, Proxy, Socket, SocketKind
+from meshd.features.dns.searchguard import SearchGuard, empty_reply, short_name
 from meshd.features.dns.shares import FairSlotPool
 from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.zone import DOMAIN
@@ -62,6 +63,7 @@ class StandbyDnsServer:
         self._view = snapshot.views[key]
         self._replies = dict(self._view.replies)
         self._answered = {question.name for question in self._replies}
+        self._guard = SearchGuard()
         self._until = trio.current_time() + GRACE_S
         self._replaced = trio.Event()
         self._probe = b"\0\0\1\0\0\1" + bytes(6) + message.pack_name(f"{secrets.token_hex(8)}.{DOMAIN}")
@@ -95,7 +97,17 @@ class StandbyDnsServer:
         if request == self._probe:
             return message.error(request, message.REFUSED)
         question = message.read(request)
-        known = self._replies.get(question) if question and trio.current_time() < self._until else None
+        if question is None:
+            return None
+        now = trio.current_time()
+        known = self._replies.get(question) if now < self._until else None
+        if self._snapshot.has(self._view, question._replace(name=short_name(question.name))):
+            # A resolver also goes on searching after SERVFAIL, and after Docker's empty answer for AAAA.
+            has_address = known and any(known[6:8])  # the number of records
+            if not has_address and (question.type == message.AAAA or self.wants(request)):
+                self._guard.note(question, now)
+        elif self._guard.blocks(question, self._view.domains, now):
+            return empty_reply(question).pack(request)
         return request[:2] + known[2:] if known and not (tcp and _is_truncated(known)) else None
 
     def wants(self, request: bytes) -> bool:

@@ -3,6 +3,7 @@
 from typing import Protocol
 
 from meshd.features.dns.message import EDNS_MAX_BYTES
+from meshd.features.dns.searchguard import SearchGuard
 from meshd.model import Endpoint, EndpointId
 
 REPLIES_MAX = 256  # in each of a log's two generations
@@ -24,6 +25,7 @@ class ReplyLog:
     def __init__(self) -> None:
         self.endpoints: dict[EndpointId, Endpoint] = {}  # these still name a container that has ended
         self.search: list[str] | None = None  # the container's own search domains, if they are known
+        self.guard = SearchGuard()
         self._newer: dict[bytes, float] = {}  # when each reply, without its id, was last sent
         self._older: dict[bytes, float] = {}
 

@@ -8,7 +8,7 @@ import functools
 import ipaddress
 import re
 import struct
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -84,6 +84,7 @@ class Zone:
     records: Mapping[str, Collection[bytes]]  # the addresses of each name added with `meshctl dns add`
     reach: readiness.RemoteReachability
     services: ServiceNames | None = None
+    former_names: Callable[[NetworkId], Collection[str]] = lambda _: ()  # see formernames.py
 
     def answer(self, name: str, kind: int, client: QuerySender) -> Answer | None:
         """Return the cluster's answer, or None if the query is to be relayed."""
@@ -103,10 +104,12 @@ class Zone:
         if kind in _ADDRESS_BYTES:
             # A name with only IPv4 addresses gets NOERROR for AAAA, and vice versa. After an NXDOMAIN for
             # either type, musl would discard the other answer too.
-            records = self._addresses(name, kind, client)
+            records = self._short_name_records(name, kind, client)
             for suffix in client.search:
                 if records is None and name.endswith(suffix):
-                    records = self._addresses(name[: -len(suffix)].removesuffix(_SUFFIX), kind, client)
+                    records = self._short_name_records(
+                        name[: -len(suffix)].removesuffix(_SUFFIX), kind, client
+                    )
             if records is not None:
                 return _build_answer(NOERROR, records)
         if client.internal:
@@ -126,14 +129,34 @@ class Zone:
         """Return whether a short name is the cluster's, but leads to no address now."""
         return self._resolve_cluster_name(name, client) == []
 
+    def is_withheld(self, name: str, client: QuerySender) -> bool:
+        """Return whether a short name must not be relayed, because a container has it or had it recently."""
+        if client.namespace:
+            return False
+        name = name.removeprefix(f"{ALL}.").removeprefix(f"{TASKS}.")
+        for network in client.networks:
+            short = name.removesuffix(self._network_suffix(network))
+            if "." not in short and (short in self.former_names(network) or self.names.named(network, short)):
+                return True
+        return False
+
+    def _short_name_records(self, name: str, kind: int, client: QuerySender) -> list[bytes] | None:
+        """Like ``_addresses``, but return no records instead of None for a withheld name."""
+        records = self._addresses(name, kind, client)
+        return [] if records is None and self.is_withheld(name, client) else records
+
     def _addresses(self, name: str, kind: int, client: QuerySender) -> list[bytes] | None:
         """Return the A or AAAA records (``kind``) of a name that is given without ".mesh.internal".
 
         The result is empty if the name has only addresses of the other family, and None if it has no address.
         """
-        ips = self._resolve_cluster_name(name, client)
-        ips = ips or self.records.get(name) or ips
+        ips = self.ips(name, client)
         return None if ips is None else _address_records(kind, ips)
+
+    def ips(self, name: str, client: QuerySender) -> Collection[bytes] | None:
+        """Return the addresses of a short name's services or endpoints, or else its static ones, or None."""
+        ips = self._resolve_cluster_name(name, client)
+        return ips or self.records.get(name) or ips
 
     def _resolve_cluster_name(self, name: str, client: QuerySender) -> Collection[bytes] | None:
         """Return the addresses of the services or endpoints called ``name``, or None if there are none.

@@ -137,6 +137,17 @@ def test_a_command_still_finds_the_sites_machine_that_has_a_containers_name(worl
     assert addresses(found) == [{ANSWERS[FIRST], OUTSIDE6}] * 2
 
 
+@pytest.mark.parametrize("ndots", [1, 5])
+def test_a_stopped_containers_name_is_not_found_in_the_search_domain(world, program, ndots):
+    resolv_conf = f"search corp.example\nnameserver {FIRST}\noptions ndots:{ndots}\n"
+    use(world, resolv_conf)
+    world.host.meshctl("run", "blue", "--name", "db", "--", "true")
+    names = ("db", "db.blue", "wiki")
+    wanted = [set(), set(), {ANSWERS[FIRST], OUTSIDE6}]
+    assert resolve(world, program, resolv_conf, *names) == wanted
+    assert addresses(world.host.meshctl("run", "blue", "--", str(program), *names).stdout) == wanted
+
+
 def test_other_names_resolve_alike_with_meshd_on_and_off_for_every_form_of_nameserver_line(world, program):
     servers = [
         *(

@@ -291,6 +291,15 @@ def test_a_projects_name_stays_reserved_until_its_containers_are_removed(helped,
     assert first_lookup_of_db() == [stranger]
 
 
+def test_a_removed_containers_name_is_not_found_in_the_search_domain(helped, programs):
+    use_resolvers(helped, FIRST)
+    helped.engine.run("gone", "green")
+    helped.engine.well("rm", "-f", "gone")
+    flags = ("--rm", "--network", "green", "--dns-search", "corp.example", "-v", f"{programs}:/programs:ro")
+    done = helped.engine.docker("run", *flags, IMAGE, "/programs/glibc", "gone", "wiki.corp.example")
+    assert [bool(line) for line in done.stdout.splitlines()] == [False, True]
+
+
 def test_a_services_short_name_leads_past_a_local_replica_to_the_service(helped):
     engine, host = helped.engine, helped.host
     service = host.json("service", "create", "green", "api", "--port", "80:8000")

@@ -102,7 +102,7 @@ def test_an_address_whose_name_no_message_can_hold_or_that_has_just_gone_has_non
     zone = site((BLUE, "web", "10.1.0.5"))
     zone.endpoints.clear()
     assert ask(zone, "5.0.1.10.in-addr.arpa", message.PTR) == message.NXDOMAIN
-    assert ask(zone, "web") is None
+    assert ask(zone, "web") == message.NOERROR
 
 
 def test_a_name_given_by_hand_is_found_from_everywhere_and_stands_behind_endpoints():

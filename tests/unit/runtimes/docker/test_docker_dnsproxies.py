@@ -13,6 +13,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound
 from meshd.features.diagnose.trace.ends import ends
 from meshd.features.dns import projectnames
+from meshd.features.dns.searchguard import SEARCH_S
 from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.standby import StandbyDnsServer
 from meshd.features.endpoints import amend
@@ -242,7 +243,7 @@ async def test_a_stopped_containers_name_is_not_searched_for_even_by_the_standby
     await stop(there, await run(there, "db", SHOP, {}))
     await run(here, "cron", SHOP, {NET: []})
     resolver, proxies = here.features.dns.resolver, here.features.docker.ctx.container_names.proxies
-    resolver._resolvers.search = ["corp.example"]
+    resolver._resolvers.guarded = ["corp.example"]
     assert await records(here, "db.corp.example") is DOCKER, "the program means the site's machine"
     assert await records(here, "db") == await records(here, "db.corp.example") == set()
     assert await records(here, "db.other.example") is DOCKER
@@ -250,10 +251,48 @@ async def test_a_stopped_containers_name_is_not_searched_for_even_by_the_standby
         standby = StandbyDnsServer(
             "cron", None, msgspec.json.decode(await anext(snapshots), type=NameSnapshot), bool
         )
-    assert await standby.reply(dns.message.make_query("db.corp.example", "A").to_wire(), tcp=False)
+    for name in ("db", "db.corp.example"):
+        assert await standby.reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
     assert standby.wants(dns.message.make_query("db.blue", "A").to_wire())
     await run(there, "db", SHOP, {})
+    here.world.time += SEARCH_S
+    assert await records(here, "db")
     assert await records(here, "db.corp.example") is DOCKER
+
+
+async def test_a_removed_containers_name_leads_nowhere_outside_compose_too(hosts):
+    here, there = hosts
+    await stop(there, await run(there, "db", {}, {}))
+    await run(here, "cron", {}, {NET: []})
+    directory = here.features.dns.resolver.directory
+    proxies = here.features.docker.ctx.container_names.proxies
+    proxies.sandboxes.put(ContainerDnsInfo("cron", "cron", {NET: []}, search=["corp.example"]))
+    assert await records(here, "db") == await records(here, "db.corp.example") == set()
+    proxies._containers["cron"].recent.clear()
+    async with aclosing(directory.snapshots(proxies._containers)) as snapshots:
+        snapshot = msgspec.json.decode(await anext(snapshots), type=NameSnapshot)
+
+    standby = StandbyDnsServer("cron", None, snapshot, lambda _: False)
+
+    async def outcome(name):
+        query = dns.message.make_query(name, "A").to_wire()
+        reply = await standby.reply(query, tcp=False)
+        return "held" if standby.wants(query) else reply and dns.message.from_wire(reply).answer
+
+    assert await outcome("db.corp.example") is DOCKER
+    assert [await outcome(name) for name in ("db", "db.corp.example")] == ["held", []]
+    assert [await outcome(name) for name in ("wiki.mesh.internal", "wiki.corp.example")] == ["held", DOCKER]
+
+
+async def test_a_former_name_does_not_hide_a_container_on_dockers_own_network(hosts):
+    here, there = hosts
+    await stop(there, await run(there, "db", {}, {}))
+    await run(here, "cron", {}, {NET: [], "own": []})
+    assert await records(here, "db") == set()
+    here.features.docker.ctx.container_names.proxies.sandboxes.put(
+        ContainerDnsInfo("c", "c", {"own": ["db"]})
+    )
+    assert await records(here, "db") is DOCKER
 
 
 @pytest.mark.parametrize("by_label", [False, True])
