@@ -125,7 +125,7 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     apply = ApplyFeature(cluster, cluster_lock, policy.editor.lock, sections)
     judges = [policy.judge, kubernetes.verdicts.judge]
     diagnose = DiagnoseFeature(
-        DoctorContext(cluster, hosts.mtu_watch, monitor.local_checks),
+        DoctorContext(cluster, hosts.mtu_watch, monitor.local_checks, dns.resolver),
         TraceContext(
             cluster,
             services.service_table,

@@ -27,6 +27,7 @@ class DoctorContext(NamedTuple):
     cluster: Cluster
     mtu_watch: MtuWatch
     local_checks: LocalChecks
+    resolver: Resolver
 
 
 class TraceContext(NamedTuple):

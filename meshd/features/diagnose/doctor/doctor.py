@@ -18,7 +18,15 @@ from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.core.swim.members import State
 from meshd.errors import KernelError
 from meshd.features.diagnose.context import CLOCK, DoctorContext
-from meshd.features.diagnose.doctor import collisions, flushes, hostsettings, hostsurvey, kubernetes, managers
+from meshd.features.diagnose.doctor import (
+    collisions,
+    flushes,
+    hostsettings,
+    hostsurvey,
+    kubernetes,
+    managers,
+    nameclashes,
+)
 from meshd.features.diagnose.trace import paused
 from meshd.features.endpoints import hostchecks
 from meshd.features.hosts import queries
@@ -201,7 +209,7 @@ async def _undetected_drift_finding(cluster: Cluster) -> Finding | None:
 
 async def run_local_checks(doctor: DoctorContext) -> list[Finding]:
     """Run all checks on this host, and return the worst findings first."""
-    cluster, mtu_watch, local_checks = doctor
+    cluster, mtu_watch, local_checks, resolver = doctor
     with suppress(KernelError):
         await local_checks.run(thorough=True)
     found = [look(cluster) for look in LOOKED_AT]
@@ -211,6 +219,7 @@ async def run_local_checks(doctor: DoctorContext) -> list[Finding]:
     found += await cluster.reconciler.in_kernel_thread(collisions.find_rule_collisions)
     found += await check_lan_gateways(cluster)
     found += await hostchecks.doctor_findings(cluster)
+    found += await nameclashes.find_hidden_machines(cluster, resolver)
     found += await paused.paused_container_findings(cluster)
     found += [*await check_clock_and_tcp(cluster), *status_warning_findings(cluster, mtu_watch)]
     found += kubernetes.run_node_checks(cluster)

@@ -15,6 +15,7 @@ from meshd.features.diagnose.stopped import (
     names_of,
     query_last_runs,
 )
+from meshd.features.dns.formernames import KEEP_DAYS
 from meshd.features.hosts.health import START_DOCKER, docker_outages
 from meshd.model import EndpointId, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
@@ -80,6 +81,30 @@ def _is_reserved_project_name(context: TraceContext, sources: Sequence[EndpointI
     return client is not None and compose.is_reserved_project_name(
         name.lower(), client.networks, client.reserved
     )
+
+
+def withheld_name_hint(context: TraceContext, sources: Sequence[EndpointId], name: str) -> str:
+    """Explain why a former name has no address for the endpoints ``sources``. Return "" for other names."""
+    directory = context.resolver.directory
+    client = directory.client_for_endpoints(sources, ())
+    if client is None:
+        return ""
+    name = min((name.lower().removesuffix(each) for each in ("", *client.search)), key=len)
+    if not directory.is_withheld(client, name):
+        return ""
+    add = shell.meshctl("dns", "add", name, "ADDRESS")
+    return (
+        f"meshd gives the name {name} no address for {KEEP_DAYS} days after its last use in the cluster; "
+        f"if you mean a machine outside the cluster, run `{add}`"
+    )
+
+
+def explain_withheld_name(
+    context: TraceContext, sources: Sequence[EndpointId], name: str, error: NotFound
+) -> NotFound:
+    """Return ``error``, with ``withheld_name_hint`` added to its hint."""
+    hint = withheld_name_hint(context, sources, name)
+    return NotFound(error.what, f"{error.hint}. {hint}") if hint else error
 
 
 async def sources_in_intended_project(
@@ -159,7 +184,7 @@ async def check_target_running(
     # Outside the project, an alias counts only on the source's networks, and a full name anywhere.
     for run in () if is_reachable or is_reserved else runs:
         if run.network in networks or not (named or name in run.container.aliases):
-            raise not_running_error(cluster, name, run)
+            raise explain_withheld_name(context, sources, name, not_running_error(cluster, name, run))
     if is_own:
         raise NotFound(
             _no_endpoint_message(name, project),

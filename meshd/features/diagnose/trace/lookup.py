@@ -28,7 +28,7 @@ from meshd.features.diagnose.evidence.evidence_request import TRANSLATED_MAX
 from meshd.features.diagnose.facts import End, PathEvidence, Seen
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, FaultLocation, most_likely_fault
 from meshd.features.diagnose.requests import Lookup
-from meshd.features.diagnose.trace import collect, kubeservices
+from meshd.features.diagnose.trace import absent, collect, kubeservices
 from meshd.features.diagnose.trace.targets import ResolvedTrace
 from meshd.features.dns import outage
 from meshd.features.dns.server import ALARM
@@ -49,6 +49,11 @@ NOT_FORWARDED = "without --dns, Docker may send it from the host, or have no rou
 async def diagnose(trace: ResolvedTrace, lookup: Lookup) -> Fault:
     """Diagnose a failed query to the resolver that is the trace's target."""
     source = trace.source
+    if lookup.answer == "unknown" and (
+        hint := absent.withheld_name_hint(trace.context, [bytes.fromhex(source.id)], lookup.name)
+    ):
+        detail = f"{source.name} cannot resolve {lookup.name}: no running container has that name"
+        return Fault(Cause.NAME, detail, source.host_name, f"start the container again. {hint}")
     local = trace.target.ip
     via = ""
     path = replace(collect.describe_probe_path(trace), port=DNS_PORT, udp=True, reply=None)

@@ -159,7 +159,8 @@ async def resolve_trace_request(
         fault = network_separation_fault(cluster, source_id, target_id)
         return ResolvedTrace(context, request, *ends, source.network, barred=fault, namesakes=namesakes)
     if ip is None:
-        raise _unknown_target_error(cluster, endpoint_as_path_end(cluster, source_id), text)
+        error = _unknown_target_error(cluster, endpoint_as_path_end(cluster, source_id), text)
+        raise absent.explain_withheld_name(context, sources, text, error)
     ends = endpoint_as_path_end(cluster, source_id, len(ip)), End(text_ip(ip), text_ip(ip))
     fault = _external_access_fault(cluster, source_id, ip)
     return ResolvedTrace(context, request, *ends, source.network, barred=fault)
