@@ -17,6 +17,7 @@ from meshctl.client import Client
 from meshctl.commands import endpoint as endpoints
 from meshctl.errors import CommandError, Failed, NotFound, WrongUsage
 from meshctl.group import combine_options, repeatable_option, require_exactly_one
+from meshctl.namespaces import lookup
 from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import Namespace, namespace_path, open_namespace
 from meshctl.namespaces.process import signals_raised
@@ -146,6 +147,9 @@ def attach(
         _attach_host(invocation, network, options)
         return
     with open_namespace(namespace_path(netns, pid)) as namespace:
+        etc = namespace.run(lookup.container_etc_path) if lookup.search_list("/etc") else ""
+        if etc and lookup.searches_cluster_first(etc):
+            options["cluster_search"] = True
         endpoint = attach_namespace(invocation.client, namespace, network, options)
     del endpoint["plumb"]
     invocation.emit(endpoint, lambda: endpoints.detail_lines(endpoint))

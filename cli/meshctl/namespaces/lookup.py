@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshctl.namespaces.netns import NAMED
+from meshctl.namespaces.resolver import DOMAIN
 
 DNS_PORT = 53
 A, AAAA = 1, 28
@@ -101,13 +102,24 @@ def resolvers(etc: str) -> list[str]:
     return [*filter(None, found)][:SERVERS_MAX] or ["127.0.0.1"]
 
 
+def search_list(etc: str) -> list[str]:
+    """Return the search domains in a container's resolv.conf."""
+    lists = [
+        words[1:] for words in _read_split_lines(f"{etc}/resolv.conf") if words[0] in ("search", "domain")
+    ]
+    return [each.strip(".") for each in lists[-1] if each.strip(".")] if lists else []
+
+
+def searches_cluster_first(etc: str) -> bool:
+    """Return whether the cluster's domain is first in the search list of a container's resolv.conf."""
+    return search_list(etc)[:1] == [DOMAIN]
+
+
 def search_list_names(etc: str, name: str) -> list[str]:
     """Return the names that libc tries for ``name``, in order, given the search list and ndots."""
-    domains = []
+    domains = search_list(etc)
     ndots = 1
     for keyword, *values in _read_split_lines(f"{etc}/resolv.conf"):
-        if keyword in ("search", "domain"):
-            domains = [each.strip(".") for each in values if each.strip(".")]
         for option in values if keyword == "options" else ():
             if given := re.fullmatch("ndots:([0-9]{1,3})", option):
                 ndots = int(given[1])
