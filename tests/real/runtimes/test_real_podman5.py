@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from meshctl.lab.host import wait_for
-from tests.lab import wireguard
+from tests.lab import dnssite, wireguard
 from tests.real.rigs import conda
 from tests.real.rigs.realpodman import podman_host
 from tests.real.rigs.realtools import NAME as IMAGE
@@ -65,6 +65,32 @@ def test_a_container_has_its_names_and_port_also_after_a_restart(lab, hosts, on)
     assert on(address) == before
     wait_for_port(lab, on.host, 8080, "web")
     wait_for_page(hosts[1], "peer", "www", "web")
+
+
+def test_a_full_name_leads_outside_only_if_podman_has_taken_meshds_search_list(lab, hosts, on):
+    outside = dnssite.ANSWERS[dnssite.FIRST]
+    (peer,) = addresses(hosts[1], "peer")
+
+    def address(container, name):
+        _, output = on.attempt(f"podman exec {container} busybox nslookup -type=a {name}")
+        return re.findall(r"Name:.*\nAddress: (\S+)", output)
+
+    before = on("cat /etc/resolv.conf")
+    with dnssite.site_on(lab):
+        dnssite.use_resolv_conf(
+            on.host, f"search corp.example\nnameserver {dnssite.FIRST}\n", until=dnssite.FIRST
+        )
+        try:
+            serve(on, "own", "--network blue --dns-search corp.example")
+            serve(on, "app", "--network blue")
+            assert "search mesh.internal corp.example" in on("podman exec app cat /etc/resolv.conf")
+            wait_for(
+                "the full name leads outside", 30, lambda: address("app", "peer.corp.example.") == [outside]
+            )
+            wait_for_page(on, "app", "peer", "peer")
+            assert address("own", "peer.corp.example.") == [peer]
+        finally:
+            dnssite.use_resolv_conf(on.host, f"{before}\n", until=before.split()[-1])
 
 
 def test_a_pod_has_its_name_and_port(lab, hosts, on):
