@@ -27,6 +27,8 @@ VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 PROTOCOL = b"1"  # version of the record format in meshd/runtimes/cni/records.py
 INPUT_MAX_BYTES = 4 << 20  # the largest request is CNI's GC, which takes 2 MB for 10,000 containers
 ANSWER_S = 60.0
+CONTAINER_S = 30.0  # how long a runtime may take to start the container after ADD
+DOMAIN = b"mesh.internal"
 # The size of a C long, which is the type of both fields of a struct timeval.
 LONG_BYTES = (sys.maxsize.bit_length() + 1) // 8
 START, LOOK = "start it: systemctl start meshd", "look for an error in: journalctl -u meshd -n 20"
@@ -204,11 +206,66 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
             break
     refused = configure_interface(wanted, here, inside, namespace, posix.environ.get(b"CNI_IFNAME", b""))
     if not refused:
-        return stdout_from_response(wanted)
+        result = stdout_from_response(wanted)
+        if b'"search":["' + DOMAIN + b'"' in result:
+            report_search_list_in_background(path, raw)
+        return result
     if wanted[0][0] == b"n":
         raise CniError(KERNEL, refused, "the endpoint existed before this attempt and was kept")
     undo_add(path, raw)
     raise CniError(KERNEL, refused, "this attempt was rolled back")
+
+
+def report_search_list_in_background(path: str, raw: bytes) -> None:
+    """Start a process that tells the daemon if the container gets the DNS search list of ADD's result.
+
+    A runtime writes resolv.conf only after the plugin has returned, and may ignore that list, as podman does
+    with --dns-search. Without the report, the daemon answers cluster names in the host's search domains too.
+    """
+    try:
+        if posix.fork():
+            return
+    except OSError:
+        return
+    try:
+        posix.setsid()
+        posix.closerange(0, posix.sysconf("SC_OPEN_MAX"))  # the runtime waits until our output is closed
+        lines = map(bytes.split, wait_for_resolv_conf().splitlines())
+        lists = [words[1:] for words in lines if words[:1] in ([b"search"], [b"domain"])]
+        if lists and lists[-1][:1] == [DOMAIN]:
+            call_daemon(path, request(raw, b"SEARCH"))
+    finally:
+        posix._exit(0)
+
+
+def wait_for_resolv_conf() -> bytes:
+    """Return the resolv.conf of the first process in the container, or b"" after CONTAINER_S.
+
+    The calling thread must be in the container's network namespace.
+    """
+    import time
+
+    start = time.monotonic()
+    namespace = inode_of(b"self", b"ns/net")
+    host_root = inode_of(b"self", b"root")
+    others = {each for each in posix.listdir(b"/proc") if inode_of(each, b"ns/net") != namespace}
+    while (waited := time.monotonic() - start) < CONTAINER_S:
+        for process in set(posix.listdir(b"/proc")) - others:
+            # The runtime's process sees the host's file until it has changed its root.
+            is_inside = inode_of(process, b"ns/net") == namespace and inode_of(process, b"root") != host_root
+            if is_inside and (text := read_proc(process, b"root/etc/resolv.conf")):
+                return text
+        time.sleep(0.005 + waited / 50)  # the report should precede the container's first lookup
+    return b""
+
+
+def inode_of(process: bytes, name: bytes) -> tuple[int, int] | None:
+    """Return the device and inode of a process's file in /proc; None if the process has ended."""
+    try:
+        found = posix.stat(b"/proc/" + process + b"/" + name)
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino
 
 
 def own_sockets(asked: bytes) -> bytes:
@@ -244,7 +301,9 @@ def podman_ancestors() -> set[bytes]:
 def read_proc(process: bytes, name: bytes) -> bytes:
     """Read a file of a process in /proc; b"" if the process has ended."""
     try:
-        file = posix.open(b"/proc/" + process + b"/" + name, posix.O_RDONLY | posix.O_CLOEXEC)
+        file = posix.open(
+            b"/proc/" + process + b"/" + name, posix.O_RDONLY | posix.O_NONBLOCK | posix.O_CLOEXEC
+        )
         try:
             return posix.read(file, 1 << 16)
         finally:

@@ -22,8 +22,6 @@ from meshctl.commands import podman
 from meshctl.commands.cni import NAME, directory_option, install_plugin
 from meshctl.errors import CommandError, Failed, os_error_text
 from meshctl.group import SuggestingGroup
-from meshctl.namespaces import lookup, searchlist
-from meshctl.namespaces.resolver import DOMAIN
 from meshctl.output import Invocation
 
 API_VERSION = "1.0.0"
@@ -70,10 +68,6 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
                 answer = podman.create_network(invocation.client, asked)
             case "setup":
                 answer = status(json.loads(run_cni_operation("ADD", asked, netns, invocation.socket)), asked)
-                # Repeat the host's domains, because older versions of podman would drop them.
-                if domains := lookup.search_list("/etc"):
-                    answer["dns_search_domains"] = [*dict.fromkeys([DOMAIN, *domains])]
-                    searchlist.confirm_in_background(invocation.client, netns, _endpoint_key(asked))
             case "teardown":
                 run_cni_operation("DEL", asked, netns, invocation.socket)
                 return
@@ -116,14 +110,6 @@ def run_cni_operation(command: str, asked: dict[str, Any], netns: str, api: str)
         **(_to_cni_config(network, options.get("options") or {}) if command == "ADD" else {SETTINGS: {}}),
     }
     return cni.COMMANDS[command](config, json.dumps(config).encode()).decode()
-
-
-def _endpoint_key(asked: dict[str, Any]) -> dict[str, str]:
-    return {
-        "network": asked["network"]["name"],
-        "container": asked["container_id"],
-        "ifname": asked["network_options"]["interface_name"],
-    }
 
 
 def _to_cni_config(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any]:

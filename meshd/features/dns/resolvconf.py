@@ -34,6 +34,7 @@ class HostResolvers:
         self.own: list[str] = []  # the resolvers that the host itself uses now, in order
         self.redirected: list[str] = []  # all resolvers that a container may use, newest first
         self.current: list[str] = []  # those of them that are not merely remembered
+        self.own_search: list[str] = []  # the search domains that the host itself uses now
         self.search: list[str] = []
         self.guarded: list[str] = []  # ``search``, or else the host name's domain, which is libc's default
         self.sets_ndots = False
@@ -56,6 +57,7 @@ class HostResolvers:
         self.current = [
             *filter(_is_routable, parse_server_addresses(_keyword_values("\n".join(texts), "nameserver")))
         ]
+        self.own_search = [each for each in _keyword_values(texts[0], "search", "domain") if each != "."]
         domains = (each.strip(".").lower() for each in _keyword_values(known, "search", "domain"))
         self.search = [*dict.fromkeys(filter(None, domains))][:REMEMBERED_MAX]
         self.guarded = self.search or socket.gethostname().lower().split(".", 1)[1:]

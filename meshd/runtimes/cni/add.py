@@ -14,7 +14,9 @@ from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import StateError
 from meshd.features.dns.server import Resolver
+from meshd.features.dns.zone import DOMAIN
 from meshd.features.endpoints import inherited, publish
+from meshd.features.endpoints.amend import update_attachment
 from meshd.features.endpoints.attach import attach, delete_leftover_interface
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.reclaim import reclaim_and_retry
@@ -118,6 +120,13 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
             with trio.CancelScope(shield=True):
                 await detach(ctx.endpoint_ctx, attached.id)
         raise
+
+
+async def handle_search_report(ctx: CniContext, call: CniCall, config: Config) -> bytes:
+    """Note that the executable has found the cluster's domain first in the container's DNS search list."""
+    if (id_ := find_endpoint(ctx.cluster, owner_of(call, config))) is not None:
+        await update_attachment(ctx.cluster, id_, cluster_search=True)
+    return records.success_response()
 
 
 async def _with_saved_labels(
@@ -246,6 +255,10 @@ def _configuration_steps(
     dns = add_request.dns
     if plumb.name_server and not dns.nameservers:
         dns = msgspec.structs.replace(dns, nameservers=(plumb.name_server,))
+    # Repeat the host's domains, because podman's older versions replace them with a network's.
+    domains = resolver.directory.resolvers.own_search
+    if domains and not dns.search and (add_request.netavark is not None or add_request.is_podman_4):
+        dns = msgspec.structs.replace(dns, search=tuple(dict.fromkeys([DOMAIN, *domains])))
     gateways = {ipaddress.ip_address(route.via).version: route.via for route in plumb.routes if route.via}
     host_end = [] if host_if == plumb.link else [Interface(host_if, mtu=plumb.mtu)]
     interfaces = [*host_end, Interface(plumb.ifname, plumb.mac, plumb.mtu, call.environment["CNI_NETNS"])]

@@ -14,7 +14,7 @@ import trio
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
 from meshd.runtimes.cni import config as parse
 from meshd.runtimes.cni import records
-from meshd.runtimes.cni.add import handle_add
+from meshd.runtimes.cni.add import handle_add, handle_search_report
 from meshd.runtimes.cni.check import handle_check, handle_status
 from meshd.runtimes.cni.config import CniErrorCode, CniRefusal
 from meshd.runtimes.cni.context import CniContext
@@ -104,6 +104,8 @@ class CniRequestHandler:
     async def answer(self, call: CniCall) -> bytes:
         """Run the requested operation. Raises MeshdError."""
         command = call.environment.get("CNI_COMMAND", "")
+        if command == "SEARCH":  # not CNI's: the executable sends this after an ADD
+            return await handle_search_report(self._ctx, call, parse.read_config(call.config, command))
         if (operation := OPERATIONS.get(command)) is None:
             message = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(OPERATIONS)}"
             raise CniRefusal(CniErrorCode.ENVIRONMENT, message)

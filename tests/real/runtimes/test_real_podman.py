@@ -1,6 +1,7 @@
 """podman 4 with its CNI backend."""
 
 import json
+import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
+from tests.lab import dnssite
 from tests.real.rigs.realtools import NAME, Image, Place, Podman
 
 NETWORK = "pink"
@@ -53,6 +55,42 @@ def test_podman_run_reaches_another_host_and_leaves_nothing(podman: Podman, peer
     )  # fmt: skip
     assert " 0% packet loss" in done.stdout
     podman.place.wait_no_endpoints(NETWORK)
+
+
+@pytest.mark.long
+def test_a_full_name_leads_outside_only_if_podman_has_taken_meshds_search_list(lab, podman, peer):
+    def address(container, name):
+        done = podman.run("exec", container, "busybox", "nslookup", "-type=a", name, check=False)
+        return re.findall(r"Name:.*\nAddress: (\S+)", done.stdout)
+
+    host = podman.place.host
+    before = host.run("cat", "/etc/resolv.conf").stdout
+    outside = [dnssite.ANSWERS[dnssite.FIRST]]
+    text = f"search corp.example\nnameserver {dnssite.FIRST}\n"
+    copy = podman.place.folder / "resolv.conf"
+    copy.write_text(text)
+    start = ("run", "-d", "--network", NETWORK)
+    with dnssite.site_on(lab):
+        dnssite.use_resolv_conf(host, text, until=dnssite.FIRST)
+        podman.place.run(
+            "mount", "--bind", str(copy), "/etc/resolv.conf"
+        )  # podman has its own mount namespace
+        try:
+            podman.run(*start, "--name", "own", "--dns-search", "corp.example", NAME)
+            podman.run(*start, "--name", "app", NAME)
+            assert (
+                "search mesh.internal corp.example"
+                in podman.run("exec", "app", "cat", "/etc/resolv.conf").stdout
+            )
+            wait_for(
+                "the full name leads outside", 30, lambda: address("app", "peer.corp.example.") == outside
+            )
+            assert v4(peer) in podman.run("exec", "app", "ping", "-c", "1", "peer").stdout
+            assert address("own", "peer.corp.example.") == [v4(peer)]
+        finally:
+            podman.run("rm", "-f", "-t", "0", "own", "app", check=False)
+            podman.place.run("umount", "/etc/resolv.conf")
+            dnssite.use_resolv_conf(host, before, until=before.split()[-1])
 
 
 @pytest.mark.long

@@ -185,7 +185,12 @@ async def test_a_host_that_is_put_out_is_answered_with_id_name_and_blocks(monkey
     if verb == "expel":
         old = module.Staying("host3", "", "", "alive", None, "", "", upgraded=False)
         monkeypatch.setattr(module, "staying", lambda *_: [old])
-        answer |= {"staying": [msgspec.to_builtins(old)], "not_upgraded": ["host3"], "left_out": []}
+        answer |= {
+            "staying": [msgspec.to_builtins(old)],
+            "not_upgraded": ["host3"],
+            "left_out": [],
+            "unconfirmed": [],
+        }
     assert await site.ask("POST", f"/v1/{verb}", {"host": "host2", **more}) == (200, answer)
 
 
