@@ -28,6 +28,7 @@ FIELD_BYTES = 4
 
 MSS = "tcp option maxseg size"  # nft's name for the maximum segment size in a TCP SYN
 PORT_BLOCK = "@th,16,8"  # a port's high byte; nft cannot mask a field in the key of a map
+QUESTION_PART = "@th,160,56"  # seven bytes of the question in a DNS query over UDP
 
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
@@ -87,6 +88,7 @@ FIELDS: dict[str, FieldType] = {
     "inet_service": FieldType(2, lambda value: str(int.from_bytes(value, "big"))),
     MSS: FieldType(2, lambda value: str(int.from_bytes(value, "big"))),
     PORT_BLOCK: FieldType(1, lambda value: f"0x{value.hex()}"),
+    QUESTION_PART: FieldType(7, lambda value: f"0x{value.hex()}"),
     "@th,96,24": FieldType(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
     "@th,64,128": FieldType(16, lambda value: f"0x{value.hex()}"),  # the target of neighbour discovery
     "@ll,48,48": FieldType(6, lambda value: f"0x{value.hex()}"),  # a MAC
@@ -114,6 +116,7 @@ class SetSpec(NamedTuple):
     counted: bool = False  # in a learned set, each element counts the packets that update it
     initial: tuple[str, ...] = ()  # the elements that a learned set is created with, in nft's syntax
     optional: bool = False  # the kernel has the set and its rules only while they are in use (pruning.py)
+    numerous: bool = False  # the daemon may put so many elements that nft must be kept from reading them
 
     @property
     def stores_range_boundaries(self) -> bool:

@@ -670,8 +670,9 @@ class NftTableManager:
         self._extended = ""
         self._objects = []
         for family in families:
+            is_large = family == self._large_family or any(spec.numerous for spec in self._sets.values())
             try:
-                items = self.socket.listing(family, self.table, large_sets=family == self._large_family)
+                items = self.socket.listing(family, self.table, large_sets=is_large)
             except ValueError:
                 return _hash(""), None  # unparsable, so these are not the tables that we created
             for item in items:
