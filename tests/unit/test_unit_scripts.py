@@ -26,7 +26,8 @@ sleeps=0
 sleep() { sleeps=$((sleeps + 1)); echo "sleep $1"; [ -z "$MainPID" ] || command sleep 0.02; }
 kill() { echo "kill $*"; }
 nft() {
-  if [ "$1" != list ]; then echo "nft $*"
+  if [ "$*" = "-t list chains inet" ]; then printf 'table inet %s {\\n}\\n' filter $TABLES
+  elif [ "$1" != list ]; then echo "nft $*"
   elif [ $sleeps -lt "${TABLES_LAST:-99}" ]; then printf 'table inet %s\n' filter $TABLES
   fi
 }
