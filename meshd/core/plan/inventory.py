@@ -105,7 +105,10 @@ ON_HOST = (
         ("meshd_lan", "Announces and yields services' LAN addresses"),
         ("meshd_ledger", "Lists the policy's records, to detect a restored backup"),
         ("meshd_liveness", "Detects whether a silent host's backends still send"),
-        ("meshd_names", "Redirects DNS queries to the name server"),
+        (
+            "meshd_names",
+            "Redirects DNS queries to the name server, and refuses cluster names while it is down",
+        ),
         ("meshd_podpolicy", "Kubernetes NetworkPolicy"),
         ("meshd_policy", "Network policy"),
         ("meshd_probes", "Probes of the paths to other hosts"),

@@ -64,8 +64,14 @@ class DnsFeature(Feature):
 
         def endpoint_changed(change: Change) -> None:
             resolver.changed(change.key.id, change.former if isinstance(change.former, Endpoint) else None)
+            resolver.blocklist.endpoint_changed(change.key.id)
 
-        def attachment_changed(_: Change) -> None:
+        def names_changed(_: Change) -> None:
+            resolver.blocklist.network_changed()
+            resolver.forget()
+
+        def attachment_changed(change: Change) -> None:
+            resolver.blocklist.endpoint_changed(change.key.id)
             resolver.other_bridges.changed()
             resolver.forget()
 
@@ -73,7 +79,7 @@ class DnsFeature(Feature):
             network = change.body or change.former
             if isinstance(network, Network) and not has_default_route(network):
                 resolver.reinstall_redirect()
-            resolver.forget()
+            names_changed(change)
 
         named = (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT, Kind.SERVICE, Kind.LOCAL_SERVICE)
         yield Hooks(index=dict.fromkeys(named, resolver.directory.former_names.index))
@@ -92,7 +98,9 @@ class DnsFeature(Feature):
                 Kind.NETWORK: network_changed,
                 Kind.LOCAL_NETWORK: network_changed,
                 Kind.ATTACHMENT: attachment_changed,
-                Kind.RECORD: forget,
+                Kind.RECORD: names_changed,
+                Kind.SERVICE: names_changed,
+                Kind.LOCAL_SERVICE: names_changed,
             },
             on_event={
                 swim.MemberAlive: forget,

@@ -13,12 +13,18 @@ Queries from a container's veth on another program's bridge (otherbridges.py) ar
 nftables table of the bridge family can see that veth, so a second table writes a number for the veth into the
 packet's priority. Source NAT maps that number to the container's meshd address, by which the name server
 identifies the client.
+
+After the redirect has ended, UDP queries for the names in ``m_blocked`` are refused (blocklist.py). That
+set is in the redirect's table, so a release that does not know it deletes it when it replaces the table.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+import contextlib
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import ip_address
 
-from meshd.core.plan.elements import Elements, SetSpec
+import structlog
+
+from meshd.core.plan.elements import FIELDS, QUESTION_PART, Elements, SetElementKey, SetSpec
 from meshd.core.plan.names import BRIDGE, NAME_PORT, NAME_SERVERS
 from meshd.core.plan.reserved_numbers import (
     DNS_ZONE,
@@ -27,7 +33,11 @@ from meshd.core.plan.reserved_numbers import (
     UNREACHABLE_PRIORITY,
 )
 from meshd.core.plan.rulesets import Ruleset
+from meshd.features.dns import message
+from meshd.features.dns.zone import DOMAIN
 from meshd.system.kernel.firewall.nameserver import ForeignBridgePort
+
+log = structlog.get_logger("meshd.dns")
 
 ALIVE_S = 6
 """How long the redirect lasts after a heartbeat: shorter than glibc's 10 s timeout.
@@ -35,6 +45,23 @@ ALIVE_S = 6
 When the daemon exits, meshd.service extends this time to cover a slow restart.
 """
 
+BLOCKED_MAX = 65_536  # limit on the elements of m_blocked, each of which costs the daemon about 600 bytes
+
+# The key of m_blocked is the start of a question, up to the end of its name. A rule cannot read beyond the
+# end of a packet, so each key length has its own rule. Odd lengths are enough, because the name is followed
+# by the type's high byte, which is 0. A name that exceeds the last length is recognised by its start.
+_KEY_LENGTHS = range(7, 28, 2)
+_PART = FIELDS[QUESTION_PART].size
+# For each length, where the key's four parts start in the question. They overlap to make up the length.
+_PART_OFFSETS = {length: [min(n * _PART, length - _PART) for n in range(4)] for length in _KEY_LENGTHS}
+_CASE_MASK = 0xDF  # clears the bit that tells lower from upper case
+_WITHOUT_CASE = bytes(byte & _CASE_MASK for byte in range(256))
+_REFUSALS = "\n".join(
+    "\t\t"
+    + " . ".join(f"@th,{160 + 8 * at},{8 * _PART} & 0x{f'{_CASE_MASK:x}' * _PART}" for at in offsets)
+    + " @m_blocked reject"
+    for offsets in _PART_OFFSETS.values()
+)
 
 _V4, _V6 = NAME_SERVERS
 _UNREACHABLE = "{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16))
@@ -51,6 +78,7 @@ _SETS = {
     "labels6": SetSpec("inet", ("classid",), optional=True),
     "sources4": SetSpec("inet", ("classid",), ("ipv4_addr",), optional=True),
     "sources6": SetSpec("inet", ("classid",), ("ipv6_addr",), optional=True),
+    "blocked": SetSpec("inet", (QUESTION_PART,) * 4, optional=True, numerous=True),
 }
 
 _CHAINS = f"""\
@@ -63,6 +91,18 @@ _CHAINS = f"""\
 		iifname "{BRIDGE}*" udp dport @m_alive meta priority != {FORWARDED_QUERY} goto m_zone
 		{_OTHER} meta nfproto ipv4 meta priority @m_labels4 udp dport @m_alive goto m_zone
 		{_OTHER} meta nfproto ipv6 meta priority @m_labels6 udp dport @m_alive goto m_zone
+		udp dport != @m_alive ip daddr @m_resolvers4 goto m_outage # with @m_blocked
+		udp dport != @m_alive ip6 daddr @m_resolvers6 goto m_outage # with @m_blocked
+	}}
+
+	chain m_outage {{
+		iifname "{BRIDGE}*" meta priority != {FORWARDED_QUERY} goto m_refuse
+		{_OTHER} meta nfproto ipv4 meta priority @m_labels4 goto m_refuse
+		{_OTHER} meta nfproto ipv6 meta priority @m_labels6 goto m_refuse
+	}}
+
+	chain m_refuse {{
+{_REFUSALS}
 	}}
 
 	chain m_zone {{
@@ -120,6 +160,22 @@ class DnsRedirectRuleset(Ruleset):
         self.labels = Ruleset("dnsports", _PORT_SETS, {"bridge": _PORT_CHAINS}, from_records=False)
         self._ports: Mapping[ForeignBridgePort, Sequence[bytes]] = {}
         self._started = False
+        self._held = True  # the previous daemon's table stays as it is until ``start`` or ``stop``
+
+    def block(self, owner: Hashable, names: Iterable[str]) -> None:
+        """Replace the names that ``owner`` wants refused while the daemon is down."""
+        wanted: Elements = {}
+        for name in names:
+            with contextlib.suppress(ValueError):  # skip names that are invalid in DNS
+                wanted.update(dict.fromkeys(_blocked_elements(name), b""))
+        if owner in self._by_owner or (wanted and len(self._owners) < BLOCKED_MAX):
+            self.put(owner, wanted)
+        elif wanted:
+            log.warning("too many names to refuse them all while meshd is down", seldom=True)
+
+    def _changed(self) -> None:
+        if not self._held:
+            super()._changed()
 
     def set_bridge_ports(self, ports: Mapping[ForeignBridgePort, Sequence[bytes]]) -> None:
         """Also redirect DNS queries from these bridge ports, which are containers' veths on other bridges.
@@ -132,13 +188,15 @@ class DnsRedirectRuleset(Ruleset):
 
     def start(self, resolvers: Iterable[str]) -> None:
         """Redirect the queries that are addressed to these resolvers, or to meshd's name server itself."""
+        self._held = False
         addresses = map(ip_address, (*resolvers, *NAME_SERVERS))
         self.put("resolvers", {self.key(f"resolvers{ip.version}", ip.packed): b"" for ip in addresses})
         self._started = True
         self._update_port_elements(self._ports)
 
     def stop(self) -> None:
-        """Remove the nftables table, so that containers' queries go directly to their resolvers."""
+        """Let all queries go directly to their resolvers. This removes the table, unless it blocks names."""
+        self._held = False
         self.put("resolvers", {})
         self._started = False
         self._update_port_elements({})
@@ -155,3 +213,19 @@ class DnsRedirectRuleset(Ruleset):
                 sources[self.key(f"sources{version}", label)] = ip
         self.put("ports", sources)
         self.labels.put("ports", labels)
+
+
+def _blocked_elements(name: str) -> Iterator[SetElementKey]:
+    """Yield the elements of ``m_blocked`` for a name's A and AAAA queries. Raises ValueError."""
+    packed = message.pack_name(name).translate(_WITHOUT_CASE)
+    # A full name is recognised without its end, because a resolver may append a search domain to it too.
+    significant = len(packed) - 2 if name.endswith(f".{DOMAIN}") else len(packed)
+    length = min(max(significant | 1, _KEY_LENGTHS[0]), _KEY_LENGTHS[-1])
+    # The key of a very short name reaches into the type and the class.
+    for question in {
+        (packed + bytes((0, kind, 0, message.IN)))[:length] for kind in (message.A, message.AAAA)
+    }:
+        # Ruleset.key would take several times as long to pad the parts.
+        yield SetElementKey(
+            "blocked", b"".join(question[at : at + _PART] + b"\0" for at in _PART_OFFSETS[length])
+        )

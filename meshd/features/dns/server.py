@@ -20,6 +20,7 @@ from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.core.plan.objects import Finding
 from meshd.errors import KernelError
 from meshd.features.dns import outage, replyrules
+from meshd.features.dns.blocklist import OutageBlocklist
 from meshd.features.dns.directory import NameDirectory
 from meshd.features.dns.otherbridges import DockerBridgeWatcher
 from meshd.features.dns.records import StaticNames
@@ -28,6 +29,7 @@ from meshd.features.dns.relay import Route
 from meshd.features.dns.resolvconf import HostResolvers, parse_server_addresses
 from meshd.features.dns.tcp import TcpServer
 from meshd.features.dns.udp import UdpServer
+from meshd.features.dns.zone import ServiceNames
 from meshd.model import Address, EndpointId
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
@@ -70,6 +72,8 @@ class Resolver:
         self._check_now = trio.Event()
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = DnsRedirectRuleset()
+        self.blocklist = OutageBlocklist(cluster, self.redirect, self._resolvers)
+        self.blocklist.sources.append(lambda _: static_names)
         self.reply_rules = replyrules.new_reply_route_set()
         self.other_bridges = DockerBridgeWatcher(cluster, self.redirect)
         # Called with the list of redirected resolvers whenever that list changes.
@@ -82,7 +86,11 @@ class Resolver:
         self.started = trio.Event()  # set once the name server runs, or has found that it cannot
         self.waits = False  # whether queries wait in systemd's sockets while the daemon restarts
         self.changed, self.forget = self.directory.changed, self.directory.forget
-        self.use_services = self.directory.use_services
+
+    def use_services(self, services: ServiceNames) -> None:
+        """Make these services' names part of the cluster's names."""
+        self.directory.use_services(services)
+        self.blocklist.sources.append(services.on)
 
     @property
     def serves(self) -> bool:
@@ -137,6 +145,7 @@ class Resolver:
     async def run(self, passed: Sequence[socket.socket]) -> None:
         """Serve until cancelled, on the sockets that systemd has ``passed``, or else on new ones."""
         self.waits = bool(passed)
+        self.blocklist.docker_has_standby = self.waits  # the standby is a systemd unit
         with contextlib.ExitStack() as stack:
             try:
                 sockets = [stack.enter_context(sock) for sock in passed or _open_listening_sockets()]
@@ -171,6 +180,7 @@ class Resolver:
             nursery.start_soon(self.directory.projects.save_on_change)
             nursery.start_soon(self.directory.former_names.run)
             nursery.start_soon(self._maintain_redirect)
+            nursery.start_soon(self.blocklist.follow)
             nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)
             nursery.start_soon(outage.watch_resolver_outage, self._cluster, relayed, docker)
@@ -198,6 +208,7 @@ class Resolver:
         if changed:
             self._upstream = parse_server_addresses(settings.dns.upstream)
             self.directory.forget()
+            self.blocklist.network_changed()
             for listener in self.listeners:
                 listener(self.redirected)
         return changed
@@ -210,6 +221,7 @@ class Resolver:
     async def _maintain_redirect(self) -> None:
         cluster = self._cluster
         reported = self.refused()
+        await self.blocklist.load()  # before the first write, which replaces the previous daemon's list
         while not self._stopping:
             self._check_now = trio.Event()
             check_at = wakeups.aligned_deadline_after(
@@ -229,7 +241,7 @@ class Resolver:
 
     async def _send_heartbeats(self, family: int, address: str) -> None:
         """Send the heartbeat that keeps the redirect active (redirect.py), and follow resolv.conf."""
-        while True:
+        while not self._stopping:
             if self._is_idle_without_clients():
                 with trio.move_on_at(wakeups.aligned_deadline_after(BEAT_S)):
                     await self._cluster.activity.wait_for_activity()  # an attach ends this before it returns
@@ -279,6 +291,11 @@ class Resolver:
         if self.waits and not self._cluster.left.is_set():
             return
         self._stopping = True
+        await self.blocklist.update()
+        if self.blocklist.has_clients() and not self._cluster.left.is_set():
+            await self._cluster.reconciler.settled()
+            await self._cluster.reconciler.unlearn(self.redirect, [self.redirect.key("alive", 53)])
+            return  # the table stays, and now refuses the cluster's names
         self._stop_redirect()
         await self._cluster.reconciler.settled()
         if self.serves:  # otherwise the addresses may be those of another cluster's name server

@@ -205,7 +205,7 @@ def test_a_name_given_by_hand_is_found_from_every_host(
 
 
 @pytest.mark.long
-def test_where_the_daemon_stays_away_the_site_answers_as_if_it_had_never_been(
+def test_where_the_daemon_stays_away_the_site_answers_all_but_cluster_names(
     site: Host, lab3: Lab, new_network: NewNetwork, attach: Attach
 ) -> None:
     one = lab3.hosts[0]
@@ -213,7 +213,8 @@ def test_where_the_daemon_stays_away_the_site_answers_as_if_it_had_never_been(
     assert ask(web, "web") == [web.v4]
     one.kill()
     try:
-        wait_for("the site's resolver is asked", 20, lambda: ask(web, "web") == ["203.0.113.80"])
+        wait_for("the site's resolver is asked", 20, lambda: ask(web, "wiki") == ["203.0.113.80"])
+        assert ask(web, "web", seconds=1) == []
     finally:
         one.start()
     wait_for("the daemon answers again", 20, lambda: ask(web, "web") == [web.v4])

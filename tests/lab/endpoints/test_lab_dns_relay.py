@@ -134,6 +134,7 @@ def test_container_and_resolvers_receive_the_same_bytes_with_meshd_on_and_off(wo
     assert metric(world, 'meshd_dns_queries_total{result="relayed"}') - relayed >= len(heard_on) > 500
     world.host.stop()
     try:
+        world.host.run("nft", "delete", "table", "inet", "meshd_names")  # it refuses the cluster's names
         assert ask(world.web.ns, "web") == [ANSWERS[FIRST]]
         seen_off, heard_off = observe(world)
     finally:
@@ -188,7 +189,8 @@ def test_a_kept_socket_follows_the_daemon_and_an_old_resolver_stays_redirected(w
             assert look_up(old, "web.corp.example") == web.ips[:1]
             host.kill()
             host.run("nft", "flush", "set", "inet", "meshd_names", "m_alive")  # instead of waiting
-            assert (look_up(old, "web"), look_up(new, "web")) == ([ANSWERS[FIRST]], [ANSWERS[FIRST6]])
+            assert (look_up(old, "wiki"), look_up(new, "wiki")) == ([ANSWERS[FIRST]], [ANSWERS[FIRST6]])
+            assert look_up(old, "web") == look_up(new, "web") == ["ConnectionRefusedError"]
             host.start()
             wait_redirected(world)
             assert look_up(old, "web.corp.example") == look_up(new, "web") == web.ips[:1]

@@ -18,7 +18,7 @@ from tests.lab.labtools import Attached, long_except, pings_between
 LINES_AT_START = 400
 """Lines of `nft list ruleset` on a new host, which has only the default `bridge` network."""
 
-LINES_WITH_ENDPOINTS = 890
+LINES_WITH_ENDPOINTS = 920
 """The same with an endpoint on an IPv4 overlay, but no policy or service."""
 
 CHAINS_ON_PATH = {
