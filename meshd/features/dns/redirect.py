@@ -54,11 +54,12 @@ _KEY_LENGTHS = range(7, 28, 2)
 _PART = FIELDS[QUESTION_PART].size
 # For each length, where the key's four parts start in the question. They overlap to make up the length.
 _PART_OFFSETS = {length: [min(n * _PART, length - _PART) for n in range(4)] for length in _KEY_LENGTHS}
-_CASE_MASK = 0xDF  # clears the bit that tells lower from upper case
-_WITHOUT_CASE = bytes(byte & _CASE_MASK for byte in range(256))
+# The rules set this bit to ignore case. nft 1.1 would list a mask that clears it as another field.
+_CASE_BIT = 0x20
+_WITHOUT_CASE = bytes(byte | _CASE_BIT for byte in range(256))
 _REFUSALS = "\n".join(
     "\t\t"
-    + " . ".join(f"@th,{160 + 8 * at},{8 * _PART} & 0x{f'{_CASE_MASK:x}' * _PART}" for at in offsets)
+    + " . ".join(f"@th,{160 + 8 * at},{8 * _PART} | 0x{f'{_CASE_BIT:x}' * _PART}" for at in offsets)
     + " @m_blocked reject"
     for offsets in _PART_OFFSETS.values()
 )
@@ -217,15 +218,13 @@ class DnsRedirectRuleset(Ruleset):
 
 def _blocked_elements(name: str) -> Iterator[SetElementKey]:
     """Yield the elements of ``m_blocked`` for a name's A and AAAA queries. Raises ValueError."""
-    packed = message.pack_name(name).translate(_WITHOUT_CASE)
+    packed = message.pack_name(name)
     # A full name is recognised without its end, because a resolver may append a search domain to it too.
     significant = len(packed) - 2 if name.endswith(f".{DOMAIN}") else len(packed)
     length = min(max(significant | 1, _KEY_LENGTHS[0]), _KEY_LENGTHS[-1])
-    # The key of a very short name reaches into the type and the class.
-    for question in {
-        (packed + bytes((0, kind, 0, message.IN)))[:length] for kind in (message.A, message.AAAA)
-    }:
-        # Ruleset.key would take several times as long to pad the parts.
-        yield SetElementKey(
-            "blocked", b"".join(question[at : at + _PART] + b"\0" for at in _PART_OFFSETS[length])
-        )
+    # Only the key of a very short name reaches into the type, and so differs between A and AAAA.
+    questions = {(packed + bytes((0, kind, 0, message.IN)))[:length] for kind in (message.A, message.AAAA)}
+    for question in questions:
+        folded = question.translate(_WITHOUT_CASE)
+        parts = (folded[at : at + _PART] + b"\0" for at in _PART_OFFSETS[length])  # each padded to 8 bytes
+        yield SetElementKey("blocked", b"".join(parts))
