@@ -78,6 +78,23 @@ def _stays_resolved(second: BootedHost, address: str) -> None:
     wait_for("the container's name", ours, UNIT_S)
 
 
+def test_a_containers_name_does_not_lead_outside_while_the_daemon_is_stopped(lan: BootedLan) -> None:
+    first, second = lan.hosts
+
+    def look_up(name: str) -> list[str]:
+        inside = f"nsenter -n -m -t $(cat /run/app.pid) getent ahostsv4 {name}"
+        return second.sh(inside, check=False).split()[:1]
+
+    with container(first, ELSEWHERE) as address, container(second, "app"):
+        wait_for("the container's name", lambda: look_up(ELSEWHERE) == [address], UNIT_S)
+        second.sh("systemctl stop meshd meshd-dns.socket")
+        try:
+            assert (look_up(f"other.{ELSEWHERE}"), look_up(ELSEWHERE)) == ([SITES_ADDRESS], [])
+        finally:
+            second.sh("systemctl start meshd")
+        wait_for("the container's name", lambda: look_up(ELSEWHERE) == [address], UNIT_S)
+
+
 def test_dns_host_replaces_a_device_that_has_lost_its_carrier(lan: BootedLan) -> None:
     first, second = lan.hosts
     second.sh(
