@@ -73,7 +73,8 @@ class Resolver:
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = DnsRedirectRuleset()
         self.blocklist = OutageBlocklist(cluster, self.redirect, self._resolvers)
-        self.blocklist.sources.append(lambda _: static_names)
+        self.blocklist.sources += [lambda _: static_names, self.directory.former_names.on]
+        self.directory.former_names.listeners.append(self.blocklist.network_changed)
         self.reply_rules = replyrules.new_reply_route_set()
         self.other_bridges = DockerBridgeWatcher(cluster, self.redirect)
         # Called with the list of redirected resolvers whenever that list changes.

@@ -22,7 +22,7 @@ from tests.lab.labtools import long_except, released_package
 from tests.support.safety import promise
 
 OUTSIDE = ANSWERS[FIRST]
-CLUSTER_NAMES = ("db", "DB.blue", "db.blue.mesh.internal", "postgres", "api", "printer")
+CLUSTER_NAMES = ("db", "DB.blue", "db.blue.mesh.internal", "postgres", "api", "printer", "stopped")
 OUTSIDE_NAMES = ("wiki", "wiki.corp.example", "db.example.org", "elsewhere")
 SEARCH_LISTS = ("corp.example", "mesh.internal corp.example", "")  # `meshctl run` writes the second
 
@@ -51,6 +51,9 @@ def world(tmp_path_factory):
             peer.json("attach", "red", "--netns", lab.container("red"), "--name", "elsewhere")
             peer.json("attach", "blue", "--netns", lab.container("db"), "--name", "db", "--alias", "postgres")
             host.json("attach", "blue", "--netns", app, "--name", "app")
+            stopped = lab.container("stopped")
+            host.json("attach", "blue", "--netns", stopped, "--name", "stopped")
+            host.json("detach", "blue", "--netns", stopped)
             host.json("service", "create", "blue", "api", "--select", "app=api", "--port", "80")
             host.json("dns", "add", "printer", "192.0.2.99")
             # Beyond the kernel's rate limit for ICMP errors, each refused lookup would wait for its timeout.
