@@ -119,7 +119,7 @@ class RuleHistory(Extensible, frozen=True, array_like=True, gc=False):
     seen: Seen
 
 
-APPLIED_FILES_MAX = 3
+APPLIED_FILES_MAX = 16
 
 
 class AppliedObject(Extensible, frozen=True, array_like=True, gc=False):
@@ -128,7 +128,9 @@ class AppliedObject(Extensible, frozen=True, array_like=True, gc=False):
     network: Short  # the network's name; "" for a DNS name
     kind: Short  # such as "rule"; "" for the network itself
     name: Short
-    files: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)]  # their paths, the newest first
+    files: Annotated[
+        tuple[Short, ...], msgspec.Meta(max_length=APPLIED_FILES_MAX)
+    ]  # their paths, the newest first
     host: Annotated[bytes, msgspec.Meta(max_length=ID_BYTES)] = b""  # the host of a `bridge` network
 
 

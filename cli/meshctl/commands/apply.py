@@ -13,7 +13,7 @@ from meshctl.client import Client
 from meshctl.confirmation import offline_option
 from meshctl.errors import Failed, WrongUsage, os_error_text
 from meshctl.output import Invocation, write
-from meshctl.params import reject_repeated_option
+from meshctl.params import WORD, reject_repeated_option
 from meshctl.report import warn
 from meshctl.table import escape_unprintable
 
@@ -31,6 +31,12 @@ MARKS = {"add": "+", "change": "~", "remove": "-"}
     multiple=True,
     callback=reject_repeated_option("concatenate the files: cat a.toml b.toml | meshctl apply -f -"),
     help="The TOML file, or - for standard input.",
+)
+@click.option(
+    "--file-id",
+    type=WORD,
+    metavar="NAME",
+    help="Recognise the file by this name instead of its path, as for a pipe or a fresh checkout.",
 )
 @click.option(
     "--dry-run", is_flag=True, help="Show the changes and run the file's tests, but change nothing."
@@ -55,6 +61,7 @@ MARKS = {"add": "+", "change": "~", "remove": "-"}
 def apply(
     invocation: Invocation,
     file: str,
+    file_id: str | None,
     dry_run: bool,
     prune: bool,
     remove_extra: bool,
@@ -76,7 +83,7 @@ def apply(
     name = "standard input" if file == "-" else _printable(file)
     content = base64.b64encode(_read(file, name)).decode()
     body = {"name": name[-255:], "content": content, "dry_run": dry_run, "prune": prune}
-    body["path"] = _printable(_lasting_path(file))[-255:]
+    body["path"] = _printable(file_id or _lasting_path(file))[-255:]
     if remove_extra or keep_extra:
         body["extra"] = "keep" if keep_extra else "remove"
     result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body, offline=offline)[1]

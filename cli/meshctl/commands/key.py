@@ -60,7 +60,7 @@ def rotate(invocation: Invocation, leave_out: bool, offline: str | None) -> None
         "keys", "rotate", body={"leave_out": leave_out}, offline=offline
     )
     if offline:
-        warn(f"{format_value(offline.split())}: a host accepts the old tokens until it receives the new key")
+        warn("a host that is off or cut off accepts the old tokens until it receives the new key")
     invocation.emit(found, lambda: KEYS.lines(invocation, found))
 
 

@@ -1,7 +1,7 @@
 """Remembers which files have listed each object, so that `apply` removes what is deleted from a file.
 
-A file is known by its path. Files are moved, copied and piped, so the path only chooses between removing an
-object and refusing the command: it is never the reason to skip an object that the file may have listed.
+A file is known by its path, or by a name that the operator gives in its place. Files are moved, copied and
+piped, so another path may be the same file if it shares a network or a DNS name. The command then refuses.
 """
 
 import functools
@@ -18,6 +18,7 @@ from meshd.system.agent.cluster import Cluster
 ExtraChoice = Literal["refuse", "keep", "remove"]  # what to do with objects whose origin is in doubt
 PIPE = ""  # the path of every file that has none
 SHOWN_MAX = 50
+OBJECT_FILES_MAX = 3  # a network's record keeps more paths than those of its many objects
 
 
 class ObjectKey(NamedTuple):
@@ -47,6 +48,7 @@ class Ownership:
         self.bridges: set[str] = set()  # the names of networks that exist only on this host
         self.removing: set[ObjectKey] = set()  # the objects that this run removes, also temporary ones
         self.postponed: set[ObjectKey] = set()  # objects that a later run must remove
+        self.export: ObjectKey | None = None  # identifies the export from which the file was made
         self.warnings: list[str] = []
         self._files: dict[ObjectKey, tuple[str, ...]] = {}
         self._related: set[str] = set()  # the files that share a network or a DNS name with this one
@@ -59,7 +61,9 @@ class Ownership:
         for item in cluster.store.live(Kind.APPLIED):
             if isinstance(body := item.body, AppliedObject) and body.host in (b"", cluster.me):
                 self._files[ObjectKey(body.network, body.kind, body.name)] = body.files
-        shared = (key for key in self.listed if not (key.network and key.kind) and key != DNS_TABLE)
+        networks = {key for key in self.listed if key.network and not key.kind}
+        shared = {key for key in networks if key.network not in self.bridges}
+        shared |= {key for key in self.listed if key.kind == "dns" or (key == DNS_TABLE and not networks)}
         self._related = {path for key in shared for path in self._files.get(key, ())}
 
     def was_listed(self, key: ObjectKey) -> bool:
@@ -82,20 +86,29 @@ class Ownership:
     def may_remove(self, kind: str) -> bool:
         """Return whether ``removes`` could remove or question any object of this kind."""
         existing = (ObjectKey(each.name) for each in self._cluster.networks.values())
-        first_time = any(key in self.listed and not self.was_listed(key) for key in existing)
-        return first_time or any(key.kind == kind for key in self._files)
+        return any(map(self._is_first_run, existing)) or any(key.kind == kind for key in self._files)
+
+    def _is_first_run(self, table: ObjectKey) -> bool:
+        """Return whether the file may have had objects in this table, although no record says so.
+
+        An earlier release remembered nothing, and an export lists the objects that were added by hand.
+        """
+        is_new_export = self.export is not None and not self.was_listed(self.export)
+        return is_new_export or (table in self.listed and not self.was_listed(table))
 
     def removes(self, key: ObjectKey, description: str, *, from_containers: bool = False) -> bool:
         """Decide whether to remove an existing object that the file lacks. ``check`` reports any doubt."""
         files = self._files.get(key, ())
-        if files == (self._path,) and self._path != PIPE and self._path in self._related:
+        related = self._related
+        if key.network in self.bridges and key.table in self.listed:
+            related = related.union(self._files.get(key.table, ()))
+        if files == (self._path,) and self._path != PIPE and self._path in related:
             self.removing.add(key)
             return True
         if files:
-            in_doubt = self._path in files or not self._related.isdisjoint(files)
+            in_doubt = self._path in files or not related.isdisjoint(files)
         else:
-            # The file may come from an export, or have been applied by a release that remembered nothing.
-            in_doubt = key.table in self.listed and not self.was_listed(key.table) and not from_containers
+            in_doubt = self._is_first_run(key.table) and not from_containers
         if not in_doubt:
             return False
         if self._extra == "remove":
@@ -128,9 +141,11 @@ class Ownership:
         They are written first, so that the run after an interrupted one knows what is left to remove.
         """
         claims: dict[ObjectKey, tuple[str, ...]] = dict.fromkeys(self.removing, (self._path,))
-        for key in sorted(self.listed, key=lambda key: not key.kind):  # tables last: they end the doubts
+        # The tables and the export come last, because their records end the first run.
+        for key in sorted(self.listed, key=lambda key: not key.kind or key == self.export):
+            limit = OBJECT_FILES_MAX if key.kind else APPLIED_FILES_MAX
             files = () if self._extra == "remove" else self._files.get(key, ())
-            claims[key] = files if self._path in files else (self._path, *files)[:APPLIED_FILES_MAX]
+            claims[key] = files if self._path in files else (self._path, *files)[:limit]
         return [*self._records(claims)]
 
     def records_after_changes(self) -> list[Item]:

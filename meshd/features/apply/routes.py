@@ -1,5 +1,7 @@
 """The API's routes for `meshctl apply` and `meshctl export`, which run the features' sections."""
 
+import hashlib
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from typing import Annotated
@@ -11,7 +13,7 @@ from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.features.apply import tables
 from meshd.features.apply.output import TomlWriter
-from meshd.features.apply.ownership import PIPE, ExtraChoice, Ownership
+from meshd.features.apply.ownership import PIPE, ExtraChoice, ObjectKey, Ownership
 from meshd.features.apply.section import ApplyStage, Difference, ManifestRunState
 from meshd.features.apply.tables import UNCHANGED, TomlTable
 from meshd.model import Short
@@ -23,6 +25,7 @@ from meshd.system.http.route import OFFLINE, RequestContext, Route, offline_host
 FORMAT = 1
 WAIT_S = 300.0  # the limit on waiting for `apply` on other hosts, which is half the timeout of meshctl
 ATTEMPTS = 8
+_EXPORT = "# meshctl export "  # and a digest of the export
 _TOO_LARGE = f"is larger than {APPLY_FILE_MAX_BYTES >> 20} MiB"
 
 NewRun = Callable[[Rollout, Ownership, bool], Awaitable[ManifestRunState]]  # the last argument is ``prune``
@@ -31,7 +34,7 @@ NewRun = Callable[[Rollout, Ownership, bool], Awaitable[ManifestRunState]]  # th
 class ApplyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A TOML file, in base64. ``name`` is what error messages call it.
 
-    ``path`` identifies the file: an object that is deleted from the file with this path is removed.
+    ``path`` is any text that identifies the file, so that objects which are deleted from it are removed.
     ``extra`` says what to do with objects that the file lacks, if their origin is in doubt.
     """
 
@@ -107,6 +110,9 @@ def _read(run: ManifestRunState, body: ApplyRequest) -> TomlTable:
     if top.text("version", str(FORMAT)) != str(FORMAT):
         raise top.error(f"this version of meshd reads only version = {FORMAT}", "", "version")
     top.check_keys("version", *run.keys_under(""))
+    if stamp := re.search(f"{_EXPORT}([0-9a-f]{{8}})", top.source.text):
+        run.ownership.export = ObjectKey("", "export", stamp[1])
+        run.ownership.listed.add(run.ownership.export)
     for section in run.sections:
         section.read(top)
     return top
@@ -160,7 +166,7 @@ async def _execute_changes(run: ManifestRunState) -> None:
             await step()
         for section in run.sections:
             await section.confirm()
-        if not run.rollout.unconfirmed():  # otherwise the next run must ask about the removals again
+        if run.rollout.is_complete():  # otherwise the next run must ask about the removals again
             await run.rollout.commit(run.ownership.records_after_changes())
     except MeshdError as error:
         error.what = f"{error.cause}; the file may have been applied in part"
@@ -183,7 +189,9 @@ async def _export_file(
             section.load()
     for section in run.sections:
         await trio.to_thread.run_sync(section.export, output)
-    text = "\n\n".join([f"version = {FORMAT}", *output.blocks()]) + "\n"
+    tables_text = "".join(f"\n{block}\n" for block in output.blocks())
+    digest = hashlib.blake2b(tables_text.encode(), digest_size=4).hexdigest()
+    text = f"version = {FORMAT}\n{_EXPORT}{digest}\n{tables_text}"
     if len(text.encode()) > APPLY_FILE_MAX_BYTES:
         run.warnings.insert(0, f"the file {_TOO_LARGE}, which is the most that apply reads")
     return Exported(text, run.warnings + _omitted_object_warnings(run))

@@ -101,6 +101,10 @@ class Rollout:
         """Return the stakeholders that have not confirmed, except those that were declared to be off."""
         return self._stakeholders & ((self._silent.keys() - self.offline) | self._errors.keys())
 
+    def is_complete(self) -> bool:
+        """Return whether all stakeholders have confirmed, including those that were declared to be off."""
+        return self._stakeholders.isdisjoint(self._silent.keys() | self._errors.keys())
+
     def warnings(self) -> list[str]:
         """Describe the hosts on which the changes may not be in force."""
         return self._describe({*self._silent, *self._errors})

@@ -1,10 +1,11 @@
 """What `apply` does with objects that the file lacks, on hosts in memory."""
 
 import random
+import re
 
 import pytest
 
-from meshd.errors import Unavailable
+from meshd.errors import Conflict, Unavailable
 from tests.support import applying
 from tests.support.policy_site import PolicySite, file
 
@@ -134,9 +135,39 @@ async def test_a_moved_or_piped_file_must_say_what_becomes_of_deleted_objects(
 
 async def test_files_that_share_a_network_keep_each_others_objects_but_not_their_own(site):
     await site.apply(manifest("a", "b"))
-    await site.apply(manifest("c"), path=OTHER, extra="keep")
+    for name in "cdef":
+        await site.apply(manifest(name), path=name, extra="keep")
     await site.apply(manifest("a"), extra="keep")
-    assert await existing(site) == "ac"
+    assert await existing(site) == "acdef"
+
+
+async def test_an_object_that_is_deleted_from_a_new_export_is_not_skipped(site):
+    await site.apply(manifest("a"))
+    await site.ok("POST", "dns", {"name": "h", "address": "192.0.2.1"})
+    edited = re.sub("(?m)^h = .*", "", await site.export())
+    assert await doubts(site, edited) == ["dns h"]
+    await site.apply(edited, extra="keep")
+    assert not (await site.apply(edited))["changes"]
+
+
+async def test_a_moved_file_with_only_dns_names_is_recognised(site):
+    await site.apply("dns.old = '192.0.2.1'")
+    assert len(await doubts(site, "dns.new = '192.0.2.1'", path=OTHER)) == 1
+
+
+async def test_a_hosts_file_for_its_bridge_network_does_not_replace_another_hosts_file_unasked(site):
+    bridge = "[network.local]\ndriver = 'bridge'\n"
+    await applying.apply(site.world.hosts[1], bridge)
+    await site.apply(bridge + manifest("a"), extra="keep")
+    with pytest.raises(Conflict, match="cannot tell"):
+        await applying.apply(site.world.hosts[1], bridge)
+
+
+async def test_a_host_that_was_declared_offline_is_asked_again_about_a_deleted_network(site):
+    await site.apply("[network.red]\n[network.blue]\nallow = {from='a', to='b'}")
+    site.world.cut_off = {site.world.hosts[1].me}
+    await site.ok("POST", "apply?offline=host2", file("[network.red]"))
+    assert (await site.ask("POST", "/v1/apply", file("[network.red]")))[1]["code"] == "unconfirmed"
 
 
 @pytest.mark.parametrize("text", ["", "version = 1", "[network.red]"])

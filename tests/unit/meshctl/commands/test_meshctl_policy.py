@@ -61,7 +61,8 @@ def test_apply_identifies_a_file_by_its_absolute_path_and_a_pipe_by_none(
     with open("mesh.toml") as opened:
         for name in ("./mesh.toml", "-", f"/dev/fd/{opened.fileno()}"):
             assert meshctl("apply", "-f", name).exit_code == 0
-    assert [each.body["path"] for each in daemon.requests] == [str(tmp_path / "mesh.toml"), "", ""]
+    assert meshctl("apply", "-f", "-", "--file-id", "shop").exit_code == 0
+    assert [each.body["path"] for each in daemon.requests] == [str(tmp_path / "mesh.toml"), "", "", "shop"]
 
 
 def test_suggest_says_what_it_leaves_out_and_since_hides_old_flows(daemon, meshctl):
