@@ -28,7 +28,6 @@ PROTOCOL = b"1"  # version of the record format in meshd/runtimes/cni/records.py
 INPUT_MAX_BYTES = 4 << 20  # the largest request is CNI's GC, which takes 2 MB for 10,000 containers
 ANSWER_S = 60.0
 CONTAINER_S = 30.0  # how long a runtime may take to start the container after ADD
-DOMAIN = b"mesh.internal"
 # The size of a C long, which is the type of both fields of a struct timeval.
 LONG_BYTES = (sys.maxsize.bit_length() + 1) // 8
 START, LOOK = "start it: systemctl start meshd", "look for an error in: journalctl -u meshd -n 20"
@@ -207,7 +206,7 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
     refused = configure_interface(wanted, here, inside, namespace, posix.environ.get(b"CNI_IFNAME", b""))
     if not refused:
         result = stdout_from_response(wanted)
-        if b'"search":["' + DOMAIN + b'"' in result:
+        if (b"r", b"") in wanted:
             report_search_list_in_background(path, raw)
         return result
     if wanted[0][0] == b"n":
@@ -217,10 +216,10 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def report_search_list_in_background(path: str, raw: bytes) -> None:
-    """Start a process that tells the daemon if the container gets the DNS search list of ADD's result.
+    """Start a process that tells the daemon which DNS search list the container gets.
 
-    A runtime writes resolv.conf only after the plugin has returned, and may ignore that list, as podman does
-    with --dns-search. Without the report, the daemon answers cluster names in the host's search domains too.
+    A runtime writes resolv.conf only after the plugin has returned, and may ignore the result's list, as
+    podman does with --dns-search. Without the report, the daemon assumes the host's list.
     """
     try:
         if posix.fork():
@@ -232,7 +231,8 @@ def report_search_list_in_background(path: str, raw: bytes) -> None:
         posix.closerange(0, posix.sysconf("SC_OPEN_MAX"))  # the runtime waits until our output is closed
         lines = map(bytes.split, wait_for_resolv_conf().splitlines())
         lists = [words[1:] for words in lines if words[:1] in ([b"search"], [b"domain"])]
-        if lists and lists[-1][:1] == [DOMAIN]:
+        if lists:
+            posix.environ[b"CNI_SEARCH"] = b" ".join(lists[-1])
             call_daemon(path, request(raw, b"SEARCH"))
     finally:
         posix._exit(0)

@@ -114,6 +114,10 @@ UNKNOWN_NETNS = 2**63 - 1
 """The ``Attachment.netns_cookie`` of a namespace that meshd does not know. Real cookies count up from 1."""
 
 
+SEARCH_DOMAINS_MAX = 32
+SearchDomains = Annotated[tuple[Short, ...], msgspec.Meta(max_length=SEARCH_DOMAINS_MAX)]
+
+
 class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     """The namespace and devices of a local endpoint. Never leaves this host."""
 
@@ -142,6 +146,7 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     container: ContainerRef | None = None  # None if the endpoint's address is not to be remembered
     # The keys of the endpoint's labels that were copied from its Kubernetes pod.
     pod_labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+    search_domains: SearchDomains = ()  # the container's DNS search list, if it has been read
 
 
 class Client(Extensible, frozen=True, array_like=True, gc=False):

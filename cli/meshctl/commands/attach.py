@@ -21,6 +21,7 @@ from meshctl.namespaces import lookup
 from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import Namespace, namespace_path, open_namespace
 from meshctl.namespaces.process import signals_raised
+from meshctl.namespaces.resolver import DOMAIN
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, IFNAME, IP, KEY_VALUE, MAC, NETWORK, PUBLICATION, WORD
 from meshctl.report import note, warn
@@ -147,9 +148,9 @@ def attach(
         _attach_host(invocation, network, options)
         return
     with open_namespace(namespace_path(netns, pid)) as namespace:
-        etc = namespace.run(lookup.container_etc_path) if lookup.search_list("/etc") else ""
-        if etc and lookup.searches_cluster_first(etc):
-            options["cluster_search"] = True
+        if (etc := namespace.run(lookup.container_etc_path)) and (domains := lookup.search_list(etc)):
+            options["search_domains"] = [*filter(lookup.NAME.fullmatch, domains)][: lookup.SEARCH_MAX]
+            options["cluster_search"] = domains[0] == DOMAIN
         endpoint = attach_namespace(invocation.client, namespace, network, options)
     del endpoint["plumb"]
     invocation.emit(endpoint, lambda: endpoints.detail_lines(endpoint))

@@ -10,7 +10,6 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshctl.namespaces.netns import NAMED
-from meshctl.namespaces.resolver import DOMAIN
 
 DNS_PORT = 53
 A, AAAA = 1, 28
@@ -108,11 +107,6 @@ def search_list(etc: str) -> list[str]:
         words[1:] for words in _read_split_lines(f"{etc}/resolv.conf") if words[0] in ("search", "domain")
     ]
     return [each.strip(".") for each in lists[-1] if each.strip(".")] if lists else []
-
-
-def searches_cluster_first(etc: str) -> bool:
-    """Return whether the cluster's domain is first in the search list of a container's resolv.conf."""
-    return search_list(etc)[:1] == [DOMAIN]
 
 
 def search_list_names(etc: str, name: str) -> list[str]:

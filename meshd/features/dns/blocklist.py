@@ -16,6 +16,7 @@ from meshd.features.dns.zone import DOMAIN
 from meshd.model import HOST_NETNS, EndpointId, NetworkId
 from meshd.system.agent.cluster import Cluster
 
+OWN_DOMAINS_MAX = 4  # each domain takes two elements for every name
 BATCH = 100  # updates between yields; they take a few milliseconds
 
 
@@ -32,6 +33,7 @@ class OutageBlocklist:
         self._clients: dict[EndpointId, NetworkId] = {}
         self._client_counts: Counter[NetworkId] = Counter()
         self._suffixes: dict[NetworkId, list[str]] = {}  # the endings that a name may have in a query
+        self._own_domains: set[str] = set()  # the search domains that only containers have had
         self._source_names: dict[NetworkId, set[str]] = {}
         self._due_networks: set[NetworkId] = set()
         self._due_names: set[tuple[NetworkId, str]] = set()  # from ``sources``
@@ -91,7 +93,8 @@ class OutageBlocklist:
         former_names = self._source_names.pop(id_, set())
         names: set[str] = set()
         if self._client_counts[id_] and (network := self._cluster.networks.get(id_)):
-            domains = ["", f".{DOMAIN}", *(f".{each}" for each in self._resolvers.search)]
+            searched = (DOMAIN, *self._resolvers.search, *sorted(self._own_domains))
+            domains = ["", *(f".{each}" for each in searched)]
             self._suffixes[id_] = [middle + each for middle in ("", f".{network.name}") for each in domains]
             names = {name for source in self.sources for name in source(id_)}
             self._source_names[id_] = names
@@ -112,6 +115,10 @@ class OutageBlocklist:
         if endpoint is not None and self._is_client(id_):
             self._clients[id_] = endpoint.network
             self._client_counts[endpoint.network] += 1
+            domains = self._resolvers.other_domains(self._cluster.attachments[id_].search_domains)
+            if domains - self._own_domains and len(self._own_domains) < OWN_DOMAINS_MAX:
+                self._own_domains |= domains
+                self.network_changed()
         for network in (former, self._clients.get(id_)):
             if network is not None and bool(self._client_counts[network]) != (network in self._suffixes):
                 self._due_networks.add(network)

@@ -240,7 +240,8 @@ class NameDirectory:
             return message.error(request, message.REFUSED) if client is None or client.internal else None
         self.askers.add(source)
         reply = self.reply_to(client, question, tcp=tcp)
-        domains = () if client.search else self.resolvers.guarded  # the zone answers in ``client.search``
+        # The zone itself answers in the domains of ``client.search``.
+        domains = () if client.search else (*self.resolvers.guarded, *client.own_domains)
         if domains and (guarded := self._guard_search(source, client, question, reply, domains)):
             return guarded.pack(request)
         if reply is None:
@@ -353,15 +354,18 @@ class NameDirectory:
         if not networks:
             return None
         namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
-        local = (cluster.attachments[id_] for id_ in ids if id_ in cluster.attachments)
+        local = [cluster.attachments[id_] for id_ in ids if id_ in cluster.attachments]
+        own = tuple(
+            sorted({domain for each in local for domain in self.resolvers.other_domains(each.search_domains)})
+        )
         searches = not namespace and all(map(self._tries_search_domains_first, local))
-        search = tuple(f".{domain}" for domain in self.resolvers.search) if searches else ()
+        search = tuple(f".{domain}" for domain in (*self.resolvers.search, *own)) if searches else ()
         project = max((compose.identity_from_labels(each.labels).project for each in endpoints), default="")
         internal = all(cluster.networks[id_].internal for id_ in networks)
         reserved = frozenset(
             name for each in endpoints for name in self.projects.names_reserved_for(each.labels)
         )
-        return QuerySender(networks, internal, namespace, search, project, reserved)
+        return QuerySender(networks, internal, namespace, search, project, reserved, own)
 
     def _tries_search_domains_first(self, attachment: Attachment) -> bool:
         """Return whether a container's resolver may append search domains before it tries the bare name."""

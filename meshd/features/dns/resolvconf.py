@@ -15,6 +15,7 @@ import structlog
 
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.errors import StateError
+from meshd.features.dns.zone import DOMAIN
 from meshd.system.storage import files
 
 log = structlog.get_logger("meshd.dns")
@@ -68,6 +69,10 @@ class HostResolvers:
         except StateError as error:
             log.warning("earlier resolvers will be forgotten at a restart", error=error.what)
         return True
+
+    def other_domains(self, search_list: Iterable[str]) -> set[str]:
+        """Return the domains in a container's search list that are neither the host's nor the cluster's."""
+        return {each.lower() for each in search_list} - {*self.search, DOMAIN}
 
     def _history_file_text(self) -> str:
         lines = [f"nameserver {each}\n" for each in self.redirected]

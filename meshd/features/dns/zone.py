@@ -50,6 +50,7 @@ class QuerySender(NamedTuple):
     search: tuple[str, ...] = ()  # search domains that the client tries before the bare name, as ".example"
     project: str = ""  # the Compose project, if the client has one
     reserved: frozenset[Reserved] = frozenset()  # the names that belong to that project
+    own_domains: tuple[str, ...] = ()  # the client's search domains that the host does not have
 
 
 class ServiceNames(Protocol):
@@ -104,6 +105,9 @@ class Zone:
         if kind in _ADDRESS_BYTES:
             # A name with only IPv4 addresses gets NOERROR for AAAA, and vice versa. After an NXDOMAIN for
             # either type, musl would discard the other answer too.
+            stems = (name.removesuffix(each) for each in client.search if name in self.records)
+            # A static name db.corp.example must not take the callers of a running `db`, who ask for it first.
+            name = next((each for each in stems if self._resolve_cluster_name(each, client)), name)
             records = self._short_name_records(name, kind, client)
             for suffix in client.search:
                 if records is None and name.endswith(suffix):

@@ -276,6 +276,7 @@ def _build_records(
         parent_index=uplink.parent.index if uplink else 0,
         allow=checked.allow,
         cluster_search=request.cluster_search,
+        search_domains=request.search_domains,
         container=checked.requester.container,
         pod_labels=checked.pod_labels,
     )

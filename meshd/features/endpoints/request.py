@@ -15,6 +15,7 @@ from meshd.core.state.networks import allowed
 from meshd.errors import BadRequest
 from meshd.features.endpoints import publish
 from meshd.model import Attachment, ContainerRef, Endpoint, EndpointId, FormerAddress, Item
+from meshd.model.endpoints import SearchDomains
 from meshd.system.agent.locks import ReservedAddresses
 
 EndpointName = Annotated[
@@ -71,6 +72,7 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
     cluster_search: bool = False  # whether the cluster's domain is first in the container's DNS search list
     labels: dict[str, str] = {}  # services and policies select endpoints by their labels
+    search_domains: SearchDomains = ()  # the container's DNS search list, in which meshd guards its names
 
 
 class RequestingContainer(NamedTuple):

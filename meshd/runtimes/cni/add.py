@@ -24,6 +24,7 @@ from meshd.features.endpoints.request import AttachedEndpoint, Netns, check
 from meshd.features.endpoints.views import EndpointDescriber
 from meshd.features.networks import networks
 from meshd.model import EndpointId, Network
+from meshd.model.endpoints import SEARCH_DOMAINS_MAX
 from meshd.runtimes.cni import chain, pod, ports, records, routes
 from meshd.runtimes.cni import config as parse
 from meshd.runtimes.cni.config import AddRequest, CniErrorCode, CniRefusal, Config
@@ -113,7 +114,12 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
             cluster, ctx.resolver, call, attached, container, add_request, former_ways
         )
         return records.success_response(
-            encode_add_result(config, network_config), steps, created=attached.created, warnings=warnings
+            encode_add_result(config, network_config),
+            steps,
+            created=attached.created,
+            warnings=warnings,
+            wants_search_list=add_request.is_podman
+            or bool(network_config.dns.search and not pods.is_pod(attached.endpoint)),
         )
     except BaseException:
         if attached.created:
@@ -123,9 +129,13 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
 
 
 async def handle_search_report(ctx: CniContext, call: CniCall, config: Config) -> bytes:
-    """Note that the executable has found the cluster's domain first in the container's DNS search list."""
+    """Store the DNS search list that the executable has read in the container."""
+    words = call.environment.get("CNI_SEARCH", "").split()
+    domains = tuple(each.strip(".")[:255] for each in words[:SEARCH_DOMAINS_MAX] if each.strip("."))
     if (id_ := find_endpoint(ctx.cluster, owner_of(call, config))) is not None:
-        await update_attachment(ctx.cluster, id_, cluster_search=True)
+        await update_attachment(
+            ctx.cluster, id_, search_domains=domains, cluster_search=domains[:1] == (DOMAIN,)
+        )
     return records.success_response()
 
 
@@ -257,7 +267,7 @@ def _configuration_steps(
         dns = msgspec.structs.replace(dns, nameservers=(plumb.name_server,))
     # Repeat the host's domains, because podman's older versions replace them with a network's.
     domains = resolver.directory.resolvers.own_search
-    if domains and not dns.search and (add_request.netavark is not None or add_request.is_podman_4):
+    if domains and not dns.search and add_request.is_podman:
         dns = msgspec.structs.replace(dns, search=tuple(dict.fromkeys([DOMAIN, *domains])))
     gateways = {ipaddress.ip_address(route.via).version: route.via for route in plumb.routes if route.via}
     host_end = [] if host_if == plumb.link else [Interface(host_if, mtu=plumb.mtu)]

@@ -147,6 +147,11 @@ class AddRequest(msgspec.Struct, frozen=True):
     needs_ipv6: bool = False
     warnings: tuple[str, ...] = ()  # a warning for each part of the request that has no effect
 
+    @property
+    def is_podman(self) -> bool:
+        """Whether the request comes from any version of podman."""
+        return self.netavark is not None or self.is_podman_4
+
 
 class Config(msgspec.Struct, frozen=True):
     """A validated network configuration. ``name`` is its "name" key, and ``raw`` the whole JSON."""

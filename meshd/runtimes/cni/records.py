@@ -90,16 +90,23 @@ def _encode_records(records: Iterable[tuple[bytes, bytes]]) -> bytes:
 
 
 def success_response(
-    output: bytes = b"", steps: Iterable[Step] = (), *, created: bool = True, warnings: Iterable[str] = ()
+    output: bytes = b"",
+    steps: Iterable[Step] = (),
+    *,
+    created: bool = True,
+    warnings: Iterable[str] = (),
+    wants_search_list: bool = False,
 ) -> bytes:
     """Build a success response. The executable runs ``steps`` and then prints ``output`` to stdout.
 
     If a step fails and ``created`` is set, the executable asks the daemon to delete the endpoint.
-    ``warnings`` go to stderr; an older executable skips them.
+    ``warnings`` go to stderr; an older executable skips them. With ``wants_search_list``, the executable
+    later reports the container's DNS search list.
     """
     existed = [] if created else [(b"n", b"")]
     lines = [(b"w", _single_line(warning).encode()) for warning in warnings]
-    return _encode_records([*existed, *map(Step.record, steps), *lines, (b"O", output)])
+    wanted = [(b"r", b"")] if wants_search_list else []
+    return _encode_records([*existed, *map(Step.record, steps), *lines, *wanted, (b"O", output)])
 
 
 def encode_error_response(code: int, what: str, hint: str) -> bytes:

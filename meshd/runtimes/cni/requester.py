@@ -27,7 +27,7 @@ def identify_container(
     removal, so a container's address is not kept from others until it has returned once or has run for long.
     """
     request = asked.request
-    is_podman = asked.netavark is not None or asked.is_podman_4
+    is_podman = asked.is_podman
     container = ContainerRef(
         runtime="cni",
         id=to_valid_name(args.get("K8S_POD_UID") or container_id),

@@ -44,7 +44,10 @@ def world(tmp_path_factory):
     lab = Lab.up(1, tmp_path_factory.mktemp("search") / "lab")
     try:
         (host,) = lab.hosts
-        zone = Zone({f"{name}.corp.example": [OUTSIDE, OUTSIDE6] for name in ("db", "git", "wiki")})
+        zone = Zone(
+            {f"{name}.corp.example": [OUTSIDE, OUTSIDE6] for name in ("db", "git", "wiki")}
+            | {"cache.lab.example": [OUTSIDE]}
+        )
         with pytest.MonkeyPatch.context() as patch, dnssite.site_on(lab):
             patch.setattr(dnssite, "replies", zone.replies)
             dnssite.use_resolv_conf(host, f"search corp.example\nnameserver {FIRST}\n", until=FIRST)
@@ -82,6 +85,27 @@ def test_a_stopped_containers_name_does_not_lead_outside_even_after_a_restart(wo
         assert f"meshctl dns add {name} ADDRESS" in done.stdout + done.stderr
     world.host.json("dns", "add", "db", OUTSIDE)
     assert world.plain("db") == world.ordered("db") == {OUTSIDE}
+
+
+def test_a_containers_own_search_domain_is_guarded_too(world):
+    with (
+        container(world.lab, "own", "lab.example") as own,
+        container(world.lab, "both", "mesh.internal lab.example") as both,
+    ):
+        assert own("cache") == both("cache") == {OUTSIDE}
+        ip = start(world, "cache")
+        world.host.json("dns", "add", "cache.corp.example", OUTSIDE)
+        with promise("a container's name does not lead outside"):
+            assert own("cache") == both("cache") == world.plain("cache") == {ip}
+            assert "cache hides cache.lab.example" in world.host.meshctl("doctor").stdout
+            world.host.json("detach", "blue", "--endpoint", "cache")
+            assert own("cache") == both("cache") == set()
+            world.host.stop()
+            try:
+                assert own("cache") == both("cache") == set()
+            finally:
+                world.host.start()
+    wait_for("meshd answers", 30, lambda: world.plain("plain"))
 
 
 def test_the_full_name_leads_outside_if_the_search_list_allows_it_and_doctor_names_the_other_caller(world):

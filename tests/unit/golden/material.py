@@ -332,6 +332,7 @@ LOCAL_ITEMS: dict[str, Item] = {
     "attachment-container": Item(
         Kind.ATTACHMENT, A, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh1", "mp1", container=CONTAINER)
     ),
+    "attachment-search": Item(Kind.ATTACHMENT, b"\xa9" * 16, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh3", "mp3", search_domains=("lab.example",))),
     "attachment-pod": Item(Kind.ATTACHMENT, b"\x7d" * 16, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh2", "mp2", pod_labels=("app",))),
     "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),
     "local-network": Item(Kind.LOCAL_NETWORK, NET, Version(0, 1, A), NETWORK),

@@ -1,4 +1,4 @@
-"""The check of `meshctl doctor` for cluster names that hide a machine in the host's search domains."""
+"""The check of `meshctl doctor` for cluster names that hide a machine in a search domain."""
 
 import heapq
 import secrets
@@ -26,7 +26,7 @@ async def find_hidden_machines(tables: Tables, resolver: Resolver) -> list[Findi
     directory = resolver.directory
     callers = _affected_callers(tables, resolver)
     names = {name: network for network in callers for name in directory.names_on(network) if "." not in name}
-    domains = [each for each in directory.resolvers.search if each != DOMAIN]
+    domains = sorted({each[1:] for _, sender in callers.values() for each in sender.search} - {DOMAIN})
     if not (names and domains):
         return []
     shortest = heapq.nsmallest(QUERIES_MAX // len(domains), names, key=len)
@@ -54,13 +54,14 @@ async def find_hidden_machines(tables: Tables, resolver: Resolver) -> list[Findi
 
 
 def _affected_callers(tables: Tables, resolver: Resolver) -> dict[NetworkId, tuple[str, QuerySender]]:
-    """Return, for each network that has one, a local container for which meshd answers in search domains."""
-    callers = {}
+    """Return, for each network that has one, the local container that is answered in most search domains."""
+    callers: dict[NetworkId, tuple[str, QuerySender]] = {}
     for id_, attachment in tables.attachments.items():
         endpoint = tables.endpoints.get(id_)
         if endpoint and endpoint.ips and attachment.netns_cookie != HOST_NETNS:
             sender = resolver.directory.client(text_ip(endpoint.ips[0]))
-            if sender and sender.search and not sender.internal:
+            _, other = callers.get(endpoint.network, ("", QuerySender(())))
+            if sender and len(sender.search) > len(other.search) and not sender.internal:
                 callers[endpoint.network] = endpoint.name, sender
     return callers
 

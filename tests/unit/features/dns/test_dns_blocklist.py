@@ -59,13 +59,13 @@ async def test_a_networks_names_are_listed_from_its_first_local_container_to_its
     assert (await rig.listed(), rig.resolver.redirect.wanted()) == ([], {})
 
 
-async def test_a_name_stays_until_its_last_endpoint_is_removed(rig):
+async def test_a_name_stays_until_its_last_endpoint_is_removed_or_longer_as_a_former_name(rig):
     await rig.attach(rig.host, "app")
     await rig.listed()
-    for replica in [await rig.attach(rig.peer, "db") for _ in range(2)]:
-        assert await rig.listed("db") == ["db"]
+    for replica in [await rig.attach(rig.peer, name) for name in ("db", "db.v1", "db.v1")]:
+        assert await rig.listed("db", "db.v1") == ["db", "db.v1"]
         await detach(rig.peer.features.endpoints.ctx, replica.id)
-    assert await rig.listed("db") == []
+    assert await rig.listed("db", "db.v1") == ["db"]  # a name with a dot is not remembered
 
 
 async def test_static_names_and_search_domains_are_followed(rig):
@@ -121,7 +121,7 @@ async def test_an_attach_and_a_detach_revisit_no_other_endpoint(rig, monkeypatch
     await rig.listed()
     await detach(rig.host.features.endpoints.ctx, second.id)
     await rig.listed()
-    assert owners == {second.id}
+    assert owners == {second.id, (second.endpoint.network, "second")}  # the latter is its former name
 
 
 async def test_a_full_list_takes_no_more_names_but_still_drops_removed_ones(rig, monkeypatch):
