@@ -137,7 +137,7 @@ def test_services_policy_and_diagnosis(operator: Operator, tmp_path: Path) -> No
         "service rm sql",
         "policy allow blue --from app=web --to app=db",
         "policy isolate blue",
-        f"apply -f {tmp_path / 'shop.toml'}",
+        f"apply -f {tmp_path / 'shop.toml'} --keep-extra",
         "token ls",
         "doctor --all",
         "status",
