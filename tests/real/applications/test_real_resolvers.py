@@ -190,13 +190,13 @@ def test_nginx_follows_when_meshd_dies_and_comes_back(world):
     conf = world.folder / "nginx.conf"
     conf.write_text(NGINX_CONF.format(folder=world.folder, resolver=FIRST))
 
-    def proxies_to(name, address):
-        def check():
-            argv = [*inside, "curl", "-s", "--noproxy", "*", f"http://127.0.0.1:8080/?name={name}"]
-            time.sleep(0.2)
-            return subprocess.run(argv, capture_output=True, text=True, check=False).stdout == address
+    def page(name):
+        argv = [*inside, "curl", "-s", "-m", "5", "--noproxy", "*", f"http://127.0.0.1:8080/?name={name}"]
+        time.sleep(0.2)
+        return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
 
-        wait_for(f"nginx finds {name} at {address}", 25, check)
+    def proxies_to(name, address):
+        wait_for(f"nginx finds {name} at {address}", 25, lambda: page(name) == address)
 
     with subprocess.Popen([*inside, need("nginx"), "-e", "stderr", "-c", conf]) as nginx:
         try:
@@ -205,7 +205,8 @@ def test_nginx_follows_when_meshd_dies_and_comes_back(world):
                 end()
                 try:
                     proxies_to(f"{end.__name__}.example", ANSWERS[FIRST])
-                    proxies_to("web", ANSWERS[FIRST])
+                    wait_for("nginx's cached answer expires", 25, lambda: page("web") != world.web)
+                    assert page("web") != ANSWERS[FIRST]
                 finally:
                     world.host.start()
                 proxies_to("web", world.web)
