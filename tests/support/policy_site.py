@@ -1,9 +1,11 @@
 """Hosts in memory with a network, and the calls that `meshctl policy`, `apply` and `export` make."""
 
 import base64
+from unittest import mock
 
 from msgspec.structs import replace
 
+from meshd.errors import Unavailable
 from meshd.features.policy.explain import judging
 from meshd.model import Rank
 from tests.support.api_site import Site
@@ -60,6 +62,19 @@ class PolicySite(Site):
 
     async def apply(self, text, **flags):
         return await self.ok("POST", "apply", file(text, **flags))
+
+    async def apply_until_the_disk_fails(self, text, writes, **flags):
+        """Apply a file on a disk that is full after ``writes`` writes. Return the status and the answer."""
+        disk, commit = self.cluster.disk, self.cluster.disk.commit
+        limit = len(disk.batches) + writes
+
+        async def failing(*args):
+            if len(disk.batches) >= limit:
+                raise Unavailable("the disk is full; nothing was changed")
+            await commit(*args)
+
+        with mock.patch.object(disk, "commit", failing):
+            return await self.ask("POST", "/v1/apply", file(text, **flags))
 
     async def export(self):
         return (await self.ok("GET", "export"))["toml"]

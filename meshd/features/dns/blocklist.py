@@ -50,9 +50,9 @@ class OutageBlocklist:
             self._due_endpoints.add(id_)
             self._wake.set()
 
-    def network_changed(self, network: NetworkId | None = None) -> None:
-        """Note a change to a network, or to its names in ``sources``. None stands for all networks."""
-        self._due_networks |= self._suffixes.keys() if network is None else self._suffixes.keys() & {network}
+    def network_changed(self) -> None:
+        """Note a change to any network, to the search domains, or to the names in ``sources``."""
+        self._due_networks.update(self._suffixes)
         self._wake.set()
 
     async def load(self) -> None:

@@ -27,15 +27,14 @@ def identify_container(
     removal, so a container's address is not kept from others until it has returned once or has run for long.
     """
     request = asked.request
-    is_podman = asked.is_podman
     container = ContainerRef(
         runtime="cni",
         id=to_valid_name(args.get("K8S_POD_UID") or container_id),
-        name=(request.name or "") if is_podman else "",
+        name=(request.name or "") if asked.is_podman else "",
         automatic=not request.ips,
     )
     network = networks.find_by_name_or_id(tables, request.network)
     formers = former_addresses.of(network.id, container, request.ifname)
     return RequestingContainer(
-        msgspec.structs.replace(container, restartable=is_podman and bool(formers)), formers
+        msgspec.structs.replace(container, restartable=asked.is_podman and bool(formers)), formers
     )

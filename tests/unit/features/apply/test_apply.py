@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.errors import NotFound, Unavailable
+from meshd.errors import NotFound
 from meshd.features.networks import networks, removal
 from meshd.features.policy.explain import judging
 from meshd.features.policy.manifest import section
@@ -339,20 +339,10 @@ async def test_ports_that_stay_published_are_open_during_the_change(site, monkey
 
 
 @pytest.mark.parametrize("writes", long_except(range(8), 0, 3, 7))
-async def test_an_interrupted_apply_says_so_and_a_second_run_finishes_it(site, monkeypatch, writes):
+async def test_an_interrupted_apply_says_so_and_a_second_run_finishes_it(site, writes):
     await site.shop()
     await site.apply(OLD)
-    disk, commit = site.cluster.disk, site.cluster.disk.commit
-    limit = len(disk.batches) + writes
-
-    async def failing(*args):
-        if len(disk.batches) >= limit:
-            raise Unavailable("the disk is full; nothing was changed")
-        await commit(*args)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(disk, "commit", failing)
-        _, answer = await site.ask("POST", "/v1/apply", file(NEW, prune=True))
+    _, answer = await site.apply_until_the_disk_fails(NEW, writes, prune=True)
     assert answer["error"] == "the disk is full; the file may have been applied in part"
     await site.apply(NEW, prune=True)
     assert not changes(await site.apply(NEW, prune=True))

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from meshd.errors import Conflict, Unavailable
+from meshd.errors import Conflict
 from tests.support import applying
 from tests.support.policy_site import PolicySite, file
 
@@ -212,35 +212,20 @@ async def test_prune_and_keep_contradict_each_other(site):
     )
 
 
-async def apply_until_the_disk_fails(site, monkeypatch, text, writes, **flags):
-    """Return whether the command has succeeded."""
-    disk, commit = site.cluster.disk, site.cluster.disk.commit
-    limit = len(disk.batches) + writes
-
-    async def failing(*args):
-        if len(disk.batches) >= limit:
-            raise Unavailable("the disk is full; nothing was changed")
-        await commit(*args)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(disk, "commit", failing)
-        return (await site.ask("POST", "/v1/apply", file(text, **flags)))[0] < 300
-
-
-async def test_an_interrupted_run_leaves_no_temporary_rule_behind(monkeypatch):
+async def test_an_interrupted_run_leaves_no_temporary_rule_behind():
     text = BLUE + "allow = {from='web', to='sql'}\nservice.sql = {select='app=%s', ports=5432}"
     for writes in range(20):
         site = await PolicySite().shop()
         await site.apply(text % "old")
-        done = await apply_until_the_disk_fails(site, monkeypatch, text % "db", writes)
+        status, _ = await site.apply_until_the_disk_fails(text % "db", writes)
         await site.apply(text % "db")
         assert [each["to"] for each in await site.ok("GET", "policy") if each["to"]] == ["sql"]
-        if done:
+        if status < 300:
             break
     assert 3 < writes < 19
 
 
-async def test_after_any_success_the_cluster_has_exactly_the_last_version(site, monkeypatch, seed):
+async def test_after_any_success_the_cluster_has_exactly_the_last_version(site, seed):
     """One file is edited, moved, piped and interrupted at random."""
     rng = random.Random(seed)
     paths = ["/srv/mesh.toml", OTHER, "/tmp/1/mesh.toml", "/tmp/2/mesh.toml", PIPE]
@@ -251,9 +236,9 @@ async def test_after_any_success_the_cluster_has_exactly_the_last_version(site, 
     for _ in range(40):
         names = sorted(rng.sample("abcd", rng.randrange(4)))
         flags = {"path": rng.choice([paths[0], rng.choice(paths)]), "extra": rng.choice(["refuse", "remove"])}
-        if await apply_until_the_disk_fails(
-            site, monkeypatch, manifest(*names), rng.choice([2, 4, 99, 99]), **flags
-        ):
+        writes = rng.choice([2, 4, 99, 99])
+        status, _ = await site.apply_until_the_disk_fails(manifest(*names), writes, **flags)
+        if status < 300:
             assert await existing(site) == "".join(names)
             successes += 1
     assert successes > 5
