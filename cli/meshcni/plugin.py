@@ -216,7 +216,7 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def report_search_list_in_background(path: str, raw: bytes) -> None:
-    """Start a process that tells the daemon which DNS search list the container gets.
+    """Start a process that reports the container's DNS search list to the daemon.
 
     A runtime writes resolv.conf only after the plugin has returned, and may ignore the result's list, as
     podman does with --dns-search. Without the report, the daemon assumes the host's list.

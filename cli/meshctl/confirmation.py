@@ -1,4 +1,4 @@
-"""What the commands that take access away have in common: every affected host must confirm the change."""
+"""The option and the helper for commands whose change every affected host must confirm."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Remembers which files have listed each object, so that `apply` removes what is deleted from a file.
+"""Remembers which files have listed each object, so that `apply` can remove those deleted from a file.
 
 A file is known by its path, or by a name that the operator gives in its place. Files are moved, copied and
 piped, so another path may be the same file if it shares a network or a DNS name. The command then refuses.
@@ -15,7 +15,7 @@ from meshd.features.apply.tables import UNCHANGED
 from meshd.model import APPLIED_FILES_MAX, ID_BYTES, AppliedObject, Item, Kind
 from meshd.system.agent.cluster import Cluster
 
-ExtraChoice = Literal["refuse", "keep", "remove"]  # what to do with objects whose origin is in doubt
+ExtraChoice = Literal["refuse", "keep", "remove"]  # the choice for objects whose origin is in doubt
 PIPE = ""  # the path of every file that has none
 SHOWN_MAX = 50
 OBJECT_FILES_MAX = 3  # a network's record keeps more paths than those of its many objects
@@ -84,7 +84,7 @@ class Ownership:
         return [key for key in self._files.keys() - self.listed if self.was_listed(key)]
 
     def may_remove(self, kind: str) -> bool:
-        """Return whether ``removes`` could remove or question any object of this kind."""
+        """Return whether ``removes`` could remove, or be in doubt about, any object of this kind."""
         existing = (ObjectKey(each.name) for each in self._cluster.networks.values())
         return any(map(self._is_first_run, existing)) or any(key.kind == kind for key in self._files)
 
@@ -138,7 +138,7 @@ class Ownership:
     def records_before_changes(self) -> list[Item]:
         """Return the records that claim the file's objects, and those that this run removes.
 
-        They are written first, so that the run after an interrupted one knows what is left to remove.
+        They are written first, so that the run after an interrupted one can finish the removals.
         """
         claims: dict[ObjectKey, tuple[str, ...]] = dict.fromkeys(self.removing, (self._path,))
         # The tables and the export come last, because their records end the first run.

@@ -35,7 +35,7 @@ class ApplyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A TOML file, in base64. ``name`` is what error messages call it.
 
     ``path`` is any text that identifies the file, so that objects which are deleted from it are removed.
-    ``extra`` says what to do with objects that the file lacks, if their origin is in doubt.
+    ``extra`` applies to objects that the file lacks and whose origin is in doubt.
     """
 
     content: bytes

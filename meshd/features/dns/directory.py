@@ -152,10 +152,10 @@ class NameDirectory:
         reply: Reply | None,
         domains: Sequence[str],
     ) -> Reply | None:
-        """Return the empty reply to a question that starts or continues a search for a cluster name.
+        """Return the empty reply to a query that starts or continues a search for a cluster name.
 
         ``reply`` is the zone's reply. The result must not be cached, because the container's ``SearchGuard``
-        has to see every such question.
+        has to see every such query.
         """
         if client.namespace or question.type not in (message.A, message.AAAA):
             return None

@@ -47,9 +47,10 @@ When the daemon exits, meshd.service extends this time to cover a slow restart.
 
 BLOCKED_MAX = 65_536  # limit on the elements of m_blocked, each of which costs the daemon about 600 bytes
 
-# The key of m_blocked is the start of a question, up to the end of its name. A rule cannot read beyond the
-# end of a packet, so each key length has its own rule. Odd lengths are enough, because the name is followed
-# by the type's high byte, which is 0. A name that exceeds the last length is recognised by its start.
+# The key of m_blocked is the start of a query's question section, up to the end of its name. A rule cannot
+# read beyond the end of a packet, so each key length has its own rule. Odd lengths are enough, because the
+# name is followed by the type's high byte, which is 0. A name that exceeds the last length is recognised by
+# its start.
 _KEY_LENGTHS = range(7, 28, 2)
 _PART = FIELDS[QUESTION_PART].size
 # For each length, where the key's four parts start in the question. They overlap to make up the length.

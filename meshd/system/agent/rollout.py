@@ -112,7 +112,7 @@ class Rollout:
     def finish(self, done: str, warnings: Sequence[str] = ()) -> list[str]:
         """Return ``warnings`` and the rollout's own. Raises Unconfirmed unless all stakeholders confirmed.
 
-        ``done`` says what holds even then, as in "the rule is removed".
+        ``done`` describes the change, which is kept even then, as in "the rule is removed".
         """
         if not (hosts := self.unconfirmed()):
             return [*warnings, *self.warnings()]

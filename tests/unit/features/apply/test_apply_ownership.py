@@ -1,4 +1,4 @@
-"""What `apply` does with objects that the file lacks, on hosts in memory."""
+"""`apply` and the objects that the file lacks, on hosts in memory."""
 
 import random
 import re
