@@ -8,15 +8,16 @@ from typing import Any
 import click
 
 from meshctl import dockercli
+from meshctl.client import Client
 from meshctl.compose import execute, logs, ps
-from meshctl.compose.checks import checks, renames
-from meshctl.compose.deploy import fetching, images, revisions, steps
+from meshctl.compose.checks import checks, mountclasses, renames
+from meshctl.compose.deploy import conflicts, fetching, images, rollback, snapshots, steps
 from meshctl.compose.deploy.deployment import Deployment, take_down
-from meshctl.compose.files import inputmounts, override
+from meshctl.compose.files import history, inputmounts, inputs, override
 from meshctl.compose.files.selection import Selection, host_name, project_options
 from meshctl.compose.local import dryrun, interrupts, locations, lock, teardown
 from meshctl.compose.local.rollout import Rollout
-from meshctl.compose.model import networks, placement, plan
+from meshctl.compose.model import data, networks, placement, plan, survey
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.remote import hosts, worker
@@ -36,12 +37,13 @@ def _parse_path(value: str) -> str:
     return os.path.normpath(value)
 
 
+PATH = ParsedParamType("path", _parse_path)
 ALL_HOSTS = click.option(
     "--all", "all_hosts", is_flag=True, help="Do this on all of the project's hosts, over ssh."
 )
 OVERWRITE = repeatable_option(
     "--overwrite",
-    type=ParsedParamType("path", _parse_path),
+    type=PATH,
     metavar="PATH",
     text="Confirm that edits to a file, or below a folder, are replaced or deleted.",
 )
@@ -99,11 +101,23 @@ def compose(**_: Any) -> None:
     flag_value="always",
     help="When to pull images, instead of each service's pull_policy. Without a value: always.",
 )
+@repeatable_option(
+    "--use-image", type=WORD, metavar="IMAGE", text="Deploy the image that has this name on this host."
+)
+@repeatable_option(
+    "--keep-image", type=WORD, metavar="IMAGE", text="Keep the running image, although this host has another."
+)
+@repeatable_option(
+    "--unset",
+    type=WORD,
+    metavar="NAME",
+    text="Confirm that an exported variable or a profile of the last revision is left out.",
+)
 @click.option(
     "--remove-orphans",
     is_flag=True,
     envvar="COMPOSE_REMOVE_ORPHANS",
-    help="Remove the containers of services that the project no longer has.",
+    help="Remove the containers of unknown services. With --all, deleted services are removed anyway.",
 )
 @click.option(
     "-d", "--detach", is_flag=True, expose_value=False, help="Run in the background, as is always done."
@@ -124,8 +138,12 @@ def up(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
     service away from it, is refused before anything changes.
     """
     options = _up_options(flags)
-    if options.overwrite and not options.all_hosts:
-        raise WrongUsage("--overwrite needs --all, because only that copies files")
+    if not options.all_hosts and ({*options.overwrite} - {"."} or options.use_image or options.keep_image):
+        raise WrongUsage(
+            "--overwrite PATH, --use-image and --keep-image need --all, which sends files and images"
+        )
+    if {*options.use_image} & {*options.keep_image}:
+        raise WrongUsage("--use-image and --keep-image name the same image")
     run = _up_on_all_hosts if options.all_hosts else _up_on_this_host
     run(ctx.obj, Selection.of(ctx), options, dry_run=dry_run)
 
@@ -168,7 +186,13 @@ def _up_on_this_host(
     override.check_loader_is_used(command)
     project = networks.read_project(command)
     checks.check_options(project, options)
-    classes = {} if os.geteuid() else inputmounts.classify(project, placed)  # that reads the files
+    classes = {}
+    if not os.geteuid():  # only root can read the files and revisions
+        classes = inputmounts.classify(project, placed)
+        mountclasses.check(client, me, project, placed, all_hosts=False)
+        _check_revision(
+            client, me, hosts.Source(command, remembered, project, placed, {}), selection, options
+        )
     if dry_run:
         made = checks.make_plan(client, me, project, placed, options)
         renames.check(command, project, options, selection.name)
@@ -192,28 +216,46 @@ def _up_on_this_host(
     invocation.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])
 
 
+def _check_revision(client: Client, me: str, now: hosts.Source, given: Selection, options: UpOptions) -> None:
+    """Raise Failed if `up` on this host alone would undo the revision that `up --all` has deployed."""
+    name = now.project.name
+    numbers = {host: each.number for host, each in survey.query_hosts(client, name).revisions().items()}
+    latest = max(numbers, key=numbers.__getitem__, default=me)
+    if me in numbers and numbers[me] < numbers[latest] and not options.overwrite:
+        raise data.refusal(
+            f"this host lacks revision {numbers[latest]}",
+            f"to get it, run: meshctl compose fetch {latest}",
+            "to run this folder's files instead, add: --overwrite .",
+        )
+    for last in [*snapshots.recent_sources(name).values()][-1:]:
+        now = now._replace(variables=inputs.find_variables(now.command, hosts.user_environment()))
+        conflicts.check_settings(history.read(name)[-1].number, last, now, given, options.unset)
+
+
 def _describe_result(project: str, host: str, services: list[str]) -> str:
     return f"{project} on {host}: {format_names(services) or 'no service is placed here'}"
 
 
-@compose.command()
+@compose.command("rollback")
 @project_options
 @click.argument("number", metavar="[REVISION]", type=click.IntRange(1), required=False)
 @deployment_options
 @click.option("--keep-placement", is_flag=True, help="Leave the services on the hosts that they have now.")
+@repeatable_option("--keep", type=PATH, metavar="PATH", text="Leave a mounted file or folder as it is now.")
 @click.pass_context
-def rollback(
-    ctx: click.Context, /, number: int | None, dry_run: bool, keep_placement: bool, **flags: Any
-) -> None:
-    """Go back to the last good revision, on all hosts.
+def roll_back(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
+    """Undo a failed deployment, or go back to a revision, on all hosts.
 
-    It deploys that revision's files, variables and images as a new revision, and removes the services that
-    were added since. It restores no data and runs no job, but Compose runs the services' hooks. Repeat it to
-    go further back, or name a revision.
+    It deploys the last complete revision's files, variables and images as a new revision, and removes the
+    services that were added since. It restores no data and runs no job, but Compose runs the services' hooks.
+
+    If the last deployment was complete, it refuses unless you name a revision. So a script may run it after
+    any failure of `up --all`.
     """
     options = _up_options(flags | {"all_hosts": True, "remove_orphans": True, "skip_jobs": True})
+    choice = rollback.Choice(*(flags[name] for name in rollback.Choice._fields))
     with hosts.start(ctx.obj.socket) as group:
-        restored = revisions.restore(group, Selection.of(ctx), number, keep_placement=keep_placement)
+        restored = rollback.restore(group, Selection.of(ctx), choice)
         _deploy(ctx.obj, group, Deployment(group, options, restored), dry_run=dry_run)
 
 

@@ -1,5 +1,6 @@
 """Makes the plan for `up`, and refuses one that would lose data or fail halfway. It changes nothing."""
 
+import re
 from collections.abc import Set
 
 from meshctl import dockercli
@@ -15,19 +16,29 @@ from meshctl.compose.checks import (
 )
 from meshctl.compose.local import retiring
 from meshctl.compose.model import data, networks, survey
-from meshctl.compose.model.paths import exists
+from meshctl.compose.model.paths import exists, has_files
 from meshctl.compose.model.placement import Placement, format_names, require_known_names
 from meshctl.compose.model.plan import Plan, UpOptions
-from meshctl.compose.model.project import Project, inspect
+from meshctl.compose.model.project import UNREADABLE_PROFILES, Project, inspect
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import warn
 
+UNSET_VARIABLE = re.compile(r'The "?(\w+)"? variable is not set')
+
 
 def check_options(project: Project, options: UpOptions) -> None:
-    """Pass on Compose's warnings. Raises Failed if an option names an unknown service."""
+    """Pass on Compose's warnings. Raises Failed if it could not read all settings, or an option is wrong."""
     require_known_names("--recreate", "service", options.recreate, project.services)
-    warn(*(f"Compose says: {each}" for each in project.warnings))
+    if names := sorted({*UNSET_VARIABLE.findall(" ".join(project.warnings))}):
+        raise data.refusal(
+            f"the project uses the variable {format_names(names)}, which is not set",
+            f"export it, or set it in .env; if it should be empty, write there: {names[0]}=",
+        )
+    for each in project.warnings:
+        if each.startswith(UNREADABLE_PROFILES):
+            raise data.refusal(each, "correct that; an optional env_file needs `required: false`")
+        warn(f"Compose says: {each}")
 
 
 def make_plan(
@@ -38,6 +49,7 @@ def make_plan(
     options: UpOptions,
     incoming: Set[str] = frozenset(),
     prepared: Set[str] = frozenset(),
+    dropped: Set[str] = frozenset(),
 ) -> Plan:
     """Check a placement against the project and the hosts. Raises Failed."""
     require_known_names(
@@ -89,6 +101,7 @@ def make_plan(
         options.remove_orphans,
         prepared,
         is_rollback=options.skip_jobs,
+        dropped=dropped,
     )
     if both := plan.copied & plan.abandoned:
         raise Failed(
@@ -106,6 +119,7 @@ def make_plan(
     ties.check_placement(
         project, placement, found, before.hosts.keys() - (before.silent().keys() - placement.all_hosts())
     )
+    retiring.check_orphans(plan)
     mountchanges.check_changed_mounts(plan)
     datachecks.check_data(plan)
     unrecorded.check_unrecorded_data(client, plan)
@@ -113,7 +127,7 @@ def make_plan(
     firewalls.check(plan)
     _check_docker_accepts_plan(plan)
     _check_secret_files(plan)
-    retiring.check_orphans(plan)
+    _check_mounts(plan, declared | per_host)
     warn(*differences.plan_warnings(plan))
     return plan
 
@@ -178,3 +192,36 @@ def _check_secret_files(plan: Plan) -> None:
                     raise Failed(
                         f"this host lacks the file {path} of {name}; nothing was changed", "copy it here"
                     )
+
+
+def _check_mounts(plan: Plan, declared: Set[str]) -> None:
+    """Raise Failed if a service would get an empty folder for its files, or a volume with former options."""
+    for store in data.declared_mounts(plan.project):
+        path = str(store.path)
+        if not (users := format_names(store.users.intersection(plan.starting()))):
+            continue
+        if store.kind == "volume":
+            _check_volume_options(store, plan.project.volumes.get(store.name, {}))
+        elif not (store.source in declared or data.HOST_PATH.fullmatch(path) or has_files(path)):
+            needs_file = store.is_at(data.CONFIG_FILE) if store.written_at else store.seems_to_be_a_file
+            is_lacking = needs_file or not (store.written_at or exists(path))
+            if is_lacking and path not in plan.incoming | plan.prepared:
+                raise data.refusal(
+                    f"this host lacks the files of {store.name}, so {users} would get an empty folder",
+                    f'provide them, or if it may be empty, add "{store.name}" to per_host in the placement',
+                )
+
+
+def _check_volume_options(store: data.DataMount, config: Record) -> None:
+    if config.get("external") or not (found := inspect("volume", store.source)):
+        return
+    wanted = {key: str(value).replace("$$", "$") for key, value in config.get("driver_opts", {}).items()}
+    wanted["driver"] = config.get("driver", "local").removesuffix(":latest")
+    present = (found["Options"] or {}) | {"driver": found["Driver"].removesuffix(":latest")}
+    if keys := {key for key, _ in wanted.items() ^ present.items()}:  # the values may have passwords
+        raise data.refusal(
+            f"the {store} exists with another value of {format_names(keys)}, and Docker cannot change that",
+            "to use it as it is, restore its former settings, or declare it as external",
+            "to replace it, save any data that it stores on this host, and remove its containers",
+            f"then run docker volume rm {store.source}, and add: {data.flags([store], '--abandon')}",
+        )

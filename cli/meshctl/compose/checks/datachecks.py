@@ -43,8 +43,6 @@ def location_constraints(plan: Plan) -> Iterator[ColocationConstraint]:
 
 def check_data(plan: Plan) -> None:
     """Raise Failed if the plan endangers data, although each service is on the right host."""
-    if not plan.removes_orphans:
-        _check_renamed_services(plan)
     _check_unmanaged_copies(plan)
     for store in plan.stores:
         _check_scale(plan, store)
@@ -73,18 +71,6 @@ def _check_scale(plan: Plan, store: DataMount) -> None:
                 f"{service} would get {plan.project.scale(service)} containers that write to its {store}",
                 f'only if the program is made for that, add "{store.name}" to per_host',
             )
-
-
-def _check_renamed_services(plan: Plan) -> None:
-    """Raise Failed if a service was renamed, and its old container would share its data with the new one."""
-    for store in plan.stores:
-        for each in store.containers(plan.before, plan.me):
-            if each["service"] not in plan.project.services and each["state"] in LIVE:
-                raise refusal(
-                    f"the project no longer has the service {each['service']}, whose container "
-                    f"still uses {store}",
-                    f"add --remove-orphans, or run: docker stop {each['name']} && docker rm {each['name']}",
-                )
 
 
 def _check_unmanaged_copies(plan: Plan) -> None:

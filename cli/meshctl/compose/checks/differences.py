@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator
 
-from meshctl.compose.model import data
-from meshctl.compose.model.paths import exists, has_files
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
 
@@ -26,11 +24,13 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
         users = [name for name, config in project.services.items() if key in config.get("networks", ())]
         if len(frozenset().union(*map(hosts, users))) > 1:
             yield f"network {key} is not a cluster network, so each host has a separate one"
-    yield from _mount_warnings(plan)
     for name in plan.starting():
         if project.services[name].get("network_mode") == "host":
             yield f"{name} uses the host's network, so it reaches remote containers only by published ports"
-        if project.services[name].get("use_api_socket"):
+        sources = (each.get("source", "") for each in project.services[name].get("volumes", ()))
+        if project.services[name].get("use_api_socket") or any(
+            each.endswith("/docker.sock") for each in sources
+        ):
             yield f"through Docker's socket, {name} can see only this host's containers"
         if project.services[name].get("pre_start") and len(hosts(name)) > 1:
             yield (
@@ -44,10 +44,6 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
         values = {name: project.services[name].get("deploy", {}).get(key) for name in project.enabled}
         if names := [name for name, value in values.items() if value and value not in DEFAULTS]:
             yield f"deploy.{key} of {format_names(names)} is ignored: {instead}"
-    revisions = {host: each.number for host, each in plan.before.revisions().items()}
-    latest = max(revisions, key=revisions.__getitem__, default=plan.me)
-    if plan.me in revisions and revisions[plan.me] < revisions[latest] and not plan.all_hosts:
-        yield f"this host lacks revision {revisions[latest]}; to get it, run: meshctl compose fetch {latest}"
     older = [
         host for host, each in plan.before.hosts.items() if not each["error"] and not each["guards_data"]
     ]
@@ -57,20 +53,3 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
             "containers there may call a second copy of a service, and `up` there neither checks nor records "
             "where the data is; upgrade it, and until then also confirm each move on this host"
         )
-
-
-def _mount_warnings(plan: Plan) -> Iterator[str]:
-    for store in data.declared_mounts(plan.project):
-        if str(store.path) in plan.incoming | plan.prepared:
-            continue
-        users = format_names(store.users.intersection(plan.starting()))
-        if users and store.name.endswith("/docker.sock"):
-            yield f"through Docker's socket, {users} can see only this host's containers"
-        elif users and store.kind == "folder" and not has_files(store.path):
-            is_new_data = store.is_at(data.DATA_PATH) or (
-                store.written_at and store.is_disposable and not store.is_at(data.CONFIG_FILE)
-            )
-            if not exists(store.path) and not is_new_data:
-                yield f"{store.name} is missing on this host, so {users} gets an empty folder"
-            elif store.seems_to_be_a_file and not is_new_data:
-                yield f"{store.name} is an empty folder on this host, but {users} seems to expect a file"

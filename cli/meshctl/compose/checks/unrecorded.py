@@ -69,15 +69,12 @@ def _check_folder_left_behind(plan: Plan, store: DataMount) -> None:
         created_ms = max((each["created_ms"] for each in store.recorded(before).values()), default=0)
         left &= {plan.me} if 0 < modified_ms(path) < created_ms else set()
     elif store.is_disposable:
-        if left and is_missing and not store.is_at(data.CONFIG_FILE):
-            warn(f"{store} seems to have only logs or a cache; its files stay on {format_names(left)}")
         if not (is_missing and store.is_at(data.CONFIG_FILE)):
             return
     elif not is_missing and not store.is_at(data.DATA_PATH):
         # Separate checkouts of code or configuration differ only in their files' times.
-        if unsure := {name for name in left if not own or not digests[name]}:
-            warn(f"{store} is used on {host}, and may differ from that on {format_names(unsure)}")
-        left = {name for name in left - unsure if digests[name]["sizes"] != digests[host]["sizes"]}
+        sizes = {name: each["sizes"] for name, each in digests.items() if each}
+        left = {name for name in left if name not in sizes or sizes[name] != sizes.get(host)}
     if left:
         users = format_names(store.users)
         raise refusal(

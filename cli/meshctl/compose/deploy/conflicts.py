@@ -1,4 +1,4 @@
-"""Refuses a deployment that would undo a revision, lose an edit or delete a secret. No I/O.
+"""Refuses a deployment that would undo a revision, lose an edit, or drop a secret or setting. No I/O.
 
 As in Git, a host's manifest is the base to which its files are compared.
 """
@@ -8,18 +8,18 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from meshctl.compose.files import inputmounts
 from meshctl.compose.files.inputedits import Edits, display_name
 from meshctl.compose.files.inputmounts import is_within
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.manifest import Manifest
+from meshctl.compose.files.selection import Selection
 from meshctl.compose.model.data import refusal
-from meshctl.compose.model.placement import Placement
-from meshctl.compose.model.project import Project
-from meshctl.report import note
+from meshctl.compose.remote.hosts import Source
 from meshctl.table import abbreviate_names
 
 FLAGS_MAX = 5  # a hint names the folder instead of more files than this
+# Compose's own variables that choose the project's files and services.
+SELECTING = ("COMPOSE_FILE", "COMPOSE_ENV_FILES", "COMPOSE_PROFILES")
 
 
 def unconfirmed(paths: Iterable[str], folder: str, overwrite: Collection[str]) -> list[str]:
@@ -28,14 +28,17 @@ def unconfirmed(paths: Iterable[str], folder: str, overwrite: Collection[str]) -
     return sorted(display_name(each, folder) for each in paths if not is_within(Path(each), covered))
 
 
-def flags(names: list[str]) -> str:
+def flags(names: list[str], option: str = "--overwrite") -> str:
     """Return the options that confirm these names."""
     if len(names) > FLAGS_MAX:
         inside = [each for each in names if not os.path.isabs(each)]
         names = [*([os.path.commonpath(inside) or "."] if inside else []), *filter(os.path.isabs, names)]
-    return " ".join(
-        f"--overwrite={each}" if each[0] == "-" else f"--overwrite {each}" for each in map(shlex.quote, names)
-    )
+    return flags_for(option, names)
+
+
+def flags_for(option: str, values: Iterable[str]) -> str:
+    """Return an option once for each value."""
+    return " ".join(f"{option}{'=' if each[0] == '-' else ' '}{each}" for each in map(shlex.quote, values))
 
 
 def missed_paths(inputs: Inputs, base: Manifest, other: Manifest) -> set[str]:
@@ -53,11 +56,11 @@ def check_edits(
     edits: Mapping[str, Edits],
     seen: Collection[tuple[str, str]],
     overwrite: Collection[str],
-    fetch: str = "",
+    keep: str,
 ) -> None:
     """Raise Failed if a host's edit would be lost. The origin has had the ``seen`` paths and digests.
 
-    ``fetch`` is the command that gets an edit, if that would help.
+    ``keep`` says how to keep the edit of the host ``{}``.
     """
     harmless = {*seen, *inputs.digests().items()}
     found = {
@@ -73,7 +76,7 @@ def check_edits(
     raise refusal(
         f"{first}, which would be replaced or left behind",
         *(f"also, {each}" for each in others),
-        *([f"to keep it, run: {fetch} {min(found)}"] if fetch else []),
+        keep.format(min(found)),
         f"to give it up, add: {flags(sorted(set().union(*found.values())))}",
         "if each host should keep its own mounted file or folder, name that in the placement's per_host",
     )
@@ -92,18 +95,36 @@ def check_deletions(
         )
 
 
-def check_classes(inputs: Inputs, before: Mapping[str, str], project: Project, placement: Placement) -> None:
-    """Raise Failed if a mount would no longer be copied, unless the placement says so."""
-    declared = inputmounts.named_paths(project, placement.data)
-    reasons = {each.name: f", because {each.why}" for each in inputs.uncopied}
-    for name, kind in inputs.classes.items():
-        if before.get(name, kind) == kind:
-            continue
-        is_declared = Path(os.path.normpath(project.folder / name)) in declared
-        if (before[name], kind) == (inputmounts.COPIED, inputmounts.DATA) and not is_declared:
-            raise refusal(
-                f"{name} has been copied so far, but would now count as data{reasons.get(name, '')}",
-                f'to go on copying it, add "{name}" to `copy` in the placement',
-                f'to leave it with its service, add "{name}" to `data`',
-            )
-        note(f"mount {name} was {before[name]}, and is now {kind}")
+def check_settings(number: int, last: Source, now: Source, given: Selection, unset: Collection[str]) -> None:
+    """Raise Failed if the command lacks an option or an exported variable that revision ``number`` had."""
+    missing = []
+    hints = []
+    for key, option in (("files", "--file"), ("env_files", "--env-file")):
+        paths = last.options.get(key)
+        if paths and paths != now.options.get(key) and not getattr(given, key):
+            missing.append(flags_for(option, paths))
+            hints.append(f"to use the same files, add: {missing[-1]}\nfor other files, give another {option}")
+    used = {*now.variables, *SELECTING}
+    variables = [
+        name
+        for name, value in last.variables.items()
+        if name in used
+        and value is not None
+        and not now.variables.get(name)
+        and now.variables.get(name) != value
+        if name not in unset
+    ]
+    stopping = (last.project.enabled & now.project.services.keys()) - now.project.enabled
+    profiles = sorted({*last.command.profiles} - {*now.command.profiles, *unset}) if stopping else []
+    if variables:
+        missing.append(f"the exported variable {', '.join(variables)}")
+        hints.append("export each variable again; sudo does not pass variables on, so run meshctl without it")
+    if profiles:
+        missing.append(flags_for("--profile", profiles))
+        hints.append(f"to keep {abbreviate_names(sorted(stopping))} running, add: {missing[-1]}")
+    if variables or profiles:
+        hints.append(f"to deploy without them, add: {flags_for('--unset', variables + profiles)}")
+    if missing:
+        raise refusal(
+            f"revision {number} was deployed with {' and '.join(missing)}, which this command lacks", *hints
+        )

@@ -7,7 +7,8 @@ from graphlib import TopologicalSorter
 
 from meshctl.compose.deploy import forecast, ownership, readiness, steps
 from meshctl.compose.deploy.images import Images
-from meshctl.compose.deploy.revisions import Restored, Revisions
+from meshctl.compose.deploy.revisions import Revisions
+from meshctl.compose.deploy.rollback import Restored
 from meshctl.compose.deploy.schedule import Action, Step, make_schedule
 from meshctl.compose.deploy.steps import Role
 from meshctl.compose.files import inputmounts
@@ -15,7 +16,6 @@ from meshctl.compose.local.recreation import Reason
 from meshctl.compose.model import publishing
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions
-from meshctl.compose.model.revision import Digests
 from meshctl.compose.model.survey import Survey, describe_container_state
 from meshctl.compose.remote import hosts
 from meshctl.compose.remote.connection import Connection, check_on_each, on_each
@@ -96,7 +96,7 @@ class Deployment:
             note("stopping; no container or project file was changed")
             raise
         try:
-            self._change_hosts(provided.digests)
+            self._change_hosts(provided)
         except KeyboardInterrupt:
             note("stopping; a container that is being replaced is started first")
             self._report_versions(before)
@@ -155,14 +155,14 @@ class Deployment:
                         f"repeat the command with --recreate {caller}"
                     )
 
-    def _change_hosts(self, digests: Digests) -> None:
+    def _change_hosts(self, images: Images) -> None:
         group = self._group
         jobs = {*filter(group.project.is_awaited_to_complete, group.project.services)}
         for each in self._all:
             for job in sorted(jobs):  # an interrupted deployment may have left one running
                 each.call(readiness.wait_for_job, job, True)
         staying = [each for each in self._all if self._role(each) is not Role.LEAVING]
-        self.revisions.begin(digests)
+        self.revisions.begin(images.digests, images.tags)
         self._install_inputs(group.origin)  # first, because it refuses files that were just edited
         on_each({*staying} - {group.origin}, self._install_inputs)
         for takes_over in (True, False):  # Docker's old networks may have the subnets of the new ones

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshctl.compose.deploy import conflicts
-from meshctl.compose.deploy.revisions import Snapshot
+from meshctl.compose.deploy import conflicts, snapshots
+from meshctl.compose.deploy.snapshots import Snapshot
 from meshctl.compose.files import (
     history,
     inputcopies,
@@ -43,7 +43,7 @@ class Offer(NamedTuple):
     host: str
     manifest: Manifest
     kept: History
-    snapshot: bytes
+    snapshot: Snapshot | None
     inputs: Inputs  # those of its revision, with its edits
     loader: dict[str, Entry]  # it has the remembered options
 
@@ -77,8 +77,7 @@ def read_offer(session: Session, project: str, folder: Path, timeout: float) -> 
         if not last.deployment:
             hint = f"copy the files that you need from {folder} there yourself"
             raise refusal(f"`up --all` has never deployed {project} to that host", hint)
-        content = history.read_snapshot(project, last.deployment)
-        saved = Snapshot.decode(content)
+        saved = snapshots.read(project, last.deployment)
         # Release 0.2.2161 has saved no snapshot.
         inputs = Inputs(last.folder, secrets={*last.files()}, mirrored={last.folder})
         inputs = saved.inputs.moved_to(last.folder) if saved else inputs
@@ -89,7 +88,7 @@ def read_offer(session: Session, project: str, folder: Path, timeout: float) -> 
             session.me,
             last.moved_to(str(folder)),
             history.read(project),
-            content,
+            saved,
             inputs.moved_to(str(folder)),
             {each.name: entry for each in loaders if (entry := inputfiles.read(each, own))},
         )
@@ -199,7 +198,8 @@ def _has_news_below(path: Path, offer: Offer, common: dict[str, str]) -> bool:
 def _adopt_revision(project: str, folder: Path, offer: Offer) -> None:
     if kept := revision.newest([history.read(project), offer.kept]):
         history.write(project, kept)
-        history.write_snapshot(project, offer.manifest.deployment, offer.snapshot)
+    if offer.snapshot:
+        snapshots.write(project, offer.manifest.deployment, offer.snapshot)
     for name, entry in offer.loader.items():
         if override.is_loader_path(folder / name) or not (folder / name).exists():
             inputfiles.write(folder / name, entry, inputfiles.read(folder / name, folder))

@@ -1,6 +1,7 @@
 """Decides which image each service gets, and which hosts build, pull or receive it. No I/O.
 
-Unless the user asks for another, a service keeps its image, whatever its tag now leads to on any host.
+A service keeps its image until the user asks for another. If its tag has moved on the origin, the user
+must choose.
 """
 
 from collections.abc import Iterator, Mapping, Set
@@ -48,7 +49,7 @@ class Policy(NamedTuple):
         own = config.get("pull_policy")
         may_build = "build" in config
         must_build = may_build and (build or own == "build")
-        may_pull = "image" in config and (pull or own) not in ("never", "build")
+        may_pull = "image" in config and own != "never" and (pull or own) not in ("never", "build")
         must_pull = may_pull and not must_build and (pull or own) == "always"
         return cls(may_build, must_build, may_pull, must_pull)
 
@@ -58,11 +59,15 @@ class Request(NamedTuple):
 
     build: bool = False
     pull: str | None = None
+    use: Set[str] = frozenset()  # the names in --use-image
+    keep: Set[str] = frozenset()  # those in --keep-image
     recorded: Mapping[str, Mapping[str, str]] = {}  # the latest revision's images, or a rollback's
     is_binding: bool = False  # whether they count for more than the containers, as after a failure
     is_rollback: bool = False
     behind: Set[str] = frozenset()  # the hosts that lack the latest revision
     known: Set[str] = frozenset()  # the digests of all revisions' images
+    seen: Mapping[str, str] = {}  # the digest to which each name led on the origin, at the last deployment
+    rebuilt: Set[str] = frozenset()  # the names of the images whose `build` section has changed
 
 
 class Need(NamedTuple):
@@ -127,6 +132,9 @@ class Distribution:
     def __init__(
         self, need: Need, origin: str, inventories: Mapping[str, Inventory], request: Request
     ) -> None:
+        if need.image in request.use | request.keep:
+            must_build = need.policy.must_build and need.image not in request.keep
+            need = need._replace(policy=need.policy._replace(must_build=must_build, must_pull=False))
         self.need = need
         self.origin = origin
         self.request = request
@@ -150,6 +158,7 @@ class Distribution:
         """Yield the steps that give each host the image. Raises Failed."""
         need = self.need
         policy = need.policy
+        self._check_request()
         free = [host for host in need.hosts if not self._find(self.pinned(host))]
         if self.request.is_rollback and any(map(self.pinned, free)):
             raise self.lost()
@@ -170,6 +179,43 @@ class Distribution:
                 yield Step(host, "receive", need, source)
             elif self.lacks(host):
                 raise self.refusal(host)
+
+    def _check_request(self) -> None:
+        """Raise Failed if the command would leave a host without the image that it asks for."""
+        need = self.need
+        policy = need.policy
+        others = [host for host in need.hosts if not self.is_like_origin(host)]
+        if need.image in self.request.use:
+            if others != need.hosts and self.origin not in self.copies and not policy.must_build:
+                raise Failed(
+                    f"{self.origin} has no image {need.image}; {UNCHANGED}", "pull, load or build it"
+                )
+        elif others and (policy.must_build or self._is_made_by_hand()) and not self.request.is_rollback:
+            raise Failed(
+                f"{self.origin} cannot build {need.image} for {format_names(others)}, "
+                f"whose architecture differs; {UNCHANGED}",
+                f"build or pull the new version there, and add: --use-image {need.image}",
+            )
+        elif need.image in self.request.rebuilt - self.request.keep and not (
+            policy.must_build or policy.must_pull
+        ):
+            raise Failed(
+                f"the `build` section of {need.service} has changed; {UNCHANGED}",
+                f"to build its image again, add: --build\nto keep the image, add: --keep-image {need.image}",
+            )
+
+    def _has_moved(self) -> bool:
+        """Return whether the origin's tag leads to an image that no deployment has taken or passed over."""
+        if not (own := self.copies.get(self.origin)):
+            return False
+        if self.need.image in self.request.seen:
+            return own.digest != self.request.seen[self.need.image]
+        return own.is_local or own.digest not in self.request.known
+
+    def _is_made_by_hand(self) -> bool:
+        """Return whether --build deploys the origin's image as it is."""
+        is_asked = self.request.build and self.need.image not in self.request.keep
+        return is_asked and self._has_moved() and self.copies[self.origin].is_local
 
     def _prefers_pull(self, host: str) -> bool:
         best = self.choice(host)
@@ -192,16 +238,12 @@ class Distribution:
             return recorded
         if policy.must_build or policy.must_pull or "@" in self.need.image:
             return None
+        if self.need.image in request.use or self._is_made_by_hand():
+            return self.copies[self.origin].digest if self.is_like_origin(host) else None
         running = self._running_digests(host)
-        digest = recorded
         if len(running) == 1 and not (recorded and request.is_binding):
-            digest = running.pop()  # the user may have changed it on its own host
-        own = self.copies.get(self.origin)
-        if request.build and own and own.is_local and self.is_like_origin(host):  # it was made by hand
-            present = self._find(digest)
-            if not present or own.created >= present.created:  # some tools give all images one date
-                return own.digest
-        return digest
+            return running.pop()  # the user may have changed it on its own host
+        return recorded
 
     def _running_digests(self, host: str) -> set[str]:
         return {
@@ -221,25 +263,16 @@ class Distribution:
         policy = self.need.policy
         if kept := self._find(self.pinned(host)):
             return kept
-        is_asked = policy.must_build or policy.must_pull
+        is_asked = policy.must_build or policy.must_pull or self.need.image in self.request.use
         if "@" in self.need.image:  # `docker save` drops a pinned digest
             return self.copies.get(host)
         if host in self.copies and len(self._running_digests(host)) > 1 and not is_asked:
             # No revision says which of the images is right.
             return next(iter(self.running[host]), self.copies[host])
 
-        def rank(name: str) -> tuple[bool, bool, float, bool]:
-            copy = self.copies[name]
+        def rank(name: str) -> tuple[bool, ...]:
             is_decisive = name in fresh and (policy.may_build or is_asked)
-            may_be_made_here = name == self.origin and (
-                policy.may_build or copy.is_local or is_asked or fresh
-            )
-            return (
-                is_decisive,
-                bool(name in self.need.hosts or may_be_made_here),
-                copy.created,
-                name == self.origin,
-            )
+            return is_decisive, name == self.origin, name in fresh, name in self.need.hosts, name == host
 
         holders = [
             name
@@ -262,7 +295,8 @@ class Distribution:
         if not own or own.digest == chosen.digest or own.digest in self.request.known:
             return False
         # Before its first revision, an older image of the project's own is simply outdated.
-        return self.need.image in self.request.recorded or own.created >= chosen.created or not own.is_local
+        is_wanted = self.need.image in {*self.request.recorded, *self.request.keep}
+        return is_wanted or own.created >= chosen.created or not own.is_local
 
     def lost(self) -> Failed:
         """Return the error for a revision's image that no host has any more."""
@@ -289,50 +323,34 @@ class Distribution:
             hint = f"build or load it on {host}, or push it to a registry, or set the service's `platform`"
         return Failed(f"{what}; {UNCHANGED}", hint)
 
-    def check_replicas(self, final: Mapping[str, Image]) -> None:
-        """Raise Failed if the ``final`` image of each host would make a service's replicas differ."""
+    def check(self, final: Mapping[str, Image]) -> None:
+        """Raise Failed if the hosts' ``final`` images differ from each other, or from the origin's."""
         need = self.need
-        for service, hosts in need.users.items():
-            kinds = {(self.architectures[host], final[host].digest) for host in hosts}
-            if len(kinds) > len(dict(kinds)) and "@" not in need.image:  # a digest may cover several variants
-                hint = f"to use the registry's on all, add --pull; to use one built on {self.origin}, --build"
-                if self.request.is_rollback:
-                    hint = RESTORE
-                elif need.policy.may_build:
-                    hint = "to build one for all, add --build"
-                what = f"the replicas of {service} on {format_names(hosts)} have different images"
-                raise Failed(f"{what} named {need.image}; {UNCHANGED}", hint)
+        request = self.request
+        if "@" in need.image:  # a digest may cover several variants
+            return
+        own = self.copies.get(self.origin)
+        option = "--build" if need.policy.may_build else "--pull"
+        update = f"to {option[2:]} it again for all hosts, add: {option}"
+        use = f"to deploy that of {self.origin}, add: --use-image {need.image}"
+        kinds = {(self.architectures[host], each.digest) for host, each in final.items()}
+        if len(kinds) > len(dict(kinds)):
+            what = f"{format_names(final)} have different images named {need.image}; {UNCHANGED}"
+            raise Failed(what, RESTORE if request.is_rollback else f"{update}\n{use}")
+        if not own or dict(kinds).get(self.architectures[self.origin]) in (None, own.digest):
+            return
+        is_decided = request.is_rollback or need.policy.must_pull or need.image in request.keep
+        if not is_decided and (self._has_moved() or (request.build and own.is_local)):
+            raise Failed(
+                f"{self.origin} has another {need.image} than the one that {need.service} runs; {UNCHANGED}",
+                f"{use}\nto keep the running one, add: --keep-image {need.image}",
+            )
 
     def warnings(self, final: Mapping[str, Image]) -> Iterator[str]:
-        """Yield warnings about the ``final`` image of each host."""
-        need = self.need
-        if need.policy.must_build and (others := [host for host in final if not self.is_like_origin(host)]):
-            yield (
-                f"{need.image} may be outdated on {format_names(others)}: "
-                f"{self.origin} builds for another architecture, so build or pull it there"
-            )
-        option = "--build" if need.policy.may_build else "--pull"
-        by_architecture = {self.architectures[host]: final[host] for host in final}
-        if len({each.digest for each in final.values()}) > len(by_architecture):
-            yield f"{format_names(final)} have different images named {need.image}; add {option}"
-            return
-        unused = [
-            host
-            for host, copy in self.copies.items()
-            if host in (self.origin, *final) and (chosen := by_architecture.get(self.architectures[host]))
-            if self.keeps_own_tag(host, chosen) and copy.created >= chosen.created
-        ]
-        own = self.copies.get(self.origin)
-        is_meant = self.request.build and own and own.is_local and not need.policy.may_build
-        if is_meant and own and own.digest not in {each.digest for each in final.values()}:
-            yield f"{need.image} on {self.origin} is older than the one that runs, and is not used"
-        if self.origin in unused and self.copies[self.origin].is_local:
-            option = "--build"
-        if unused and not self.request.is_rollback:
-            yield (
-                f"{format_names(unused)} has a newer {need.image}, which is not used; "
-                f"to update {format_names(need.users or [need.service])}, add {option}"
-            )
+        """Warn of the newer images that other hosts than the origin have."""
+        for host in sorted(final.keys() - {self.origin}) if not self.request.is_rollback else ():
+            if self.keeps_own_tag(host, final[host]) and self.copies[host].created >= final[host].created:
+                yield f"{host} has a newer {self.need.image}, which is not used; to update, add --pull or --build"
 
 
 def _docker_architecture(machine: str) -> str:

@@ -8,6 +8,7 @@ from meshctl.compose.deploy import imagestore
 from meshctl.compose.deploy.imageplan import (
     UNCHANGED,
     Distribution,
+    Image,
     Need,
     Policy,
     Request,
@@ -16,7 +17,7 @@ from meshctl.compose.deploy.imageplan import (
 )
 from meshctl.compose.files import history, override
 from meshctl.compose.local.recreation import Reason
-from meshctl.compose.model.placement import format_names
+from meshctl.compose.model.placement import format_names, require_known_names
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, inspect
 from meshctl.compose.model.revision import Digests
@@ -36,8 +37,11 @@ class Images:
         self._planned = self._find(
             list_needs(group.project, services, build=request.build, pull=request.pull)
         )
+        names = {each.need.image for each in self._planned}
+        require_known_names("the command", "image", request.use | request.keep, names)
         self.steps = [step for each in self._planned for step in each.steps()]
         self.digests: Digests = {}  # known after ``provide``
+        self.tags: Digests = {}  # by host and name: the digests of the tags that it has settled
         self.has_changed = False  # whether a name leads to another image than before on any host
 
     def forecast(self) -> Iterator[tuple[str, str, Reason]]:
@@ -48,7 +52,7 @@ class Images:
             is_open = any(step.need == need and step.action != "receive" for step in self.steps)
             final = {host: chosen for host in need.hosts if (chosen := found.choice(host))}
             if not is_open:
-                found.check_replicas(final)
+                found.check(final)
                 warn(*found.warnings(final))
             for host in need.hosts:
                 if is_open and not found.pinned(host):
@@ -98,27 +102,26 @@ class Images:
         pulled = on_each((group.connections[host] for host in actions if "pull" in actions[host]), pull)
         fresh = {host for host in pulled if pulled[host]}
         (found,) = self._find([need])
-        for host in need.hosts:
-            if found.lacks(host) and not found.is_like_origin(host):
-                raise found.refusal(host)
-        if "build" in actions.get(origin, "") and origin not in fresh:
-            if not found.has_context:
-                raise found.refusal(origin)
-            group.origin.show(f"building image {need.image}")
-            group.origin.call(imagestore.build_image, need.service)
-            return fresh | {origin}
-        if fresh or not (need.policy.must_pull or any(map(found.lacks, pulled))):
-            return fresh
-        if origin not in pulled and pull(group.origin):  # it may be the only host that can use the registry
-            return {origin}
-        own = found.copies.get(origin)  # the containerd store may not show that it was built by hand
-        known = self._request.known
-        is_new = own and known and (own.digest not in known or self._request.is_binding)
-        if not (need.policy.may_build or is_new or any(each.is_local for each in found.copies.values())):
-            hint = f"check its name and root's `docker login`, or build or load it on {origin}"
-            raise Failed(f"{format_names(pulled)} cannot pull the image {need.image}; {UNCHANGED}", hint)
-        warn(f"{need.image} cannot be pulled, so the existing image is used")
-        return fresh
+        served = {found.architectures[host] for host in fresh}
+        stuck = [host for host in pulled if found.architectures[host] not in served]
+        stuck = [host for host in stuck if need.policy.must_pull or found.lacks(host)]
+        if all(map(found.is_like_origin, stuck)):
+            if "build" in actions.get(origin, "") and origin not in fresh:
+                if not found.has_context:
+                    raise found.refusal(origin)
+                group.origin.show(f"building image {need.image}")
+                group.origin.call(imagestore.build_image, need.service)
+                return fresh | {origin}
+            if not stuck:
+                return fresh
+            if origin not in pulled and pull(group.origin):  # only it may be able to use the registry
+                return fresh | {origin}
+        remedy = "add --build" if need.policy.may_build else f"add --use-image {need.image}"
+        raise Failed(
+            f"{format_names(stuck)} cannot pull the image {need.image}; {UNCHANGED}",
+            "check its name and root's `docker login`\n"
+            f"if no registry has it, set the service's pull_policy to never, or {remedy}",
+        )
 
     def _distribute(self, found: Distribution, fresh: set[str]) -> None:
         """Give each host the chosen image, under its name and under a tag that keeps it for a rollback."""
@@ -134,7 +137,7 @@ class Images:
             final[host] = chosen
             if source := found.source_for(host, fresh):
                 receivers.setdefault((source, chosen.digest), []).append(connections[host])
-        found.check_replicas(final)
+        found.check(final)
         warn(*found.warnings(final))
         if "@" in need.image:
             return
@@ -144,17 +147,30 @@ class Images:
             )
             connections[source].call(imagestore.tag_image, found.stock[source][digest].id, self._tag(digest))
             _transfer(self._tag(digest), connections[source], hosts)
+        self._move_tags(found, final)
+        digests = {found.architectures[host]: each.digest for host, each in final.items()}
+        self.digests.setdefault(need.image, {}).update(digests)
+
+    def _move_tags(self, found: Distribution, final: dict[str, Image]) -> None:
+        need = found.need
+        connections = self._group.connections
+        origin = found.origin
+        if origin in found.copies:
+            if not self._request.is_rollback:
+                self.tags.setdefault(origin, {})[need.image] = found.copies[origin].digest
+            for each in final.values():  # its tag follows a rollback, even if the service runs elsewhere
+                if each.digest in found.stock[origin] and not found.keeps_own_tag(origin, each):
+                    final = {origin: each} | final
         for host, chosen in final.items():
             if own := found.stock[host].get(chosen.digest):
                 connections[host].call(imagestore.tag_image, own.id, self._tag(chosen.digest))
+            if found.keeps_own_tag(host, chosen):
+                connections[host].call(imagestore.lend_tag, need.image)
+            else:
+                self.tags.setdefault(host, {})[need.image] = chosen.digest
             if host not in found.copies or found.copies[host].digest != chosen.digest:
                 self.has_changed = True
-                if found.keeps_own_tag(host, chosen):
-                    connections[host].call(imagestore.lend_tag, need.image)
                 connections[host].call(imagestore.tag_image, self._tag(chosen.digest), need.image)
-        digests = {found.architectures[host]: each.digest for host, each in final.items()}
-        if {*digests.values()} == {each.digest for each in final.values()}:
-            self.digests.setdefault(need.image, {}).update(digests)
 
 
 def _transfer(image: str, source: Connection, receivers: list[Connection]) -> None:

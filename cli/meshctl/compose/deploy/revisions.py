@@ -1,63 +1,33 @@
-"""Compares a deployment with the hosts' revisions, records it as a new one, and finds one to roll back to."""
+"""Compares a deployment with the hosts' revisions, and records it as a new one."""
 
 import hashlib
 import os
 import secrets
 import time
 from collections.abc import Mapping
-from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
-from meshctl.compose.deploy import conflicts
+from meshctl.compose.deploy import conflicts, rollback, snapshots
 from meshctl.compose.deploy.imageplan import Request
-from meshctl.compose.files import history, inputcopies, inputfiles, manifest
+from meshctl.compose.deploy.rollback import Restored
+from meshctl.compose.deploy.snapshots import Snapshot
+from meshctl.compose.files import history, inputcopies, manifest
 from meshctl.compose.files.inputedits import Edits
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.manifest import Manifest
-from meshctl.compose.files.selection import Selection
 from meshctl.compose.local import interrupts
-from meshctl.compose.model import placement, revision
+from meshctl.compose.model import revision
 from meshctl.compose.model.data import refusal
-from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.model.revision import Content, Digests, History, Revision
 from meshctl.compose.remote import hosts
-from meshctl.compose.remote import session as protocol
 from meshctl.compose.remote.connection import Connection, on_each
 from meshctl.compose.remote.hosts import Group, Source
 from meshctl.compose.remote.session import Session, operation
-from meshctl.report import note, warn
+from meshctl.report import note
 from meshctl.table import abbreviate_names
-
-
-class Snapshot(NamedTuple):
-    """All that a rollback needs of a revision. Hosts store it, so a new field in any part needs a default."""
-
-    source: Source
-    inputs: Inputs
-
-    def encode(self) -> bytes:
-        """Return the stored form."""
-        return msgspec.msgpack.encode(self, enc_hook=Path.__fspath__)
-
-    @classmethod
-    def decode(cls, content: bytes) -> "Snapshot | None":
-        """Read the stored form, unless it is missing or damaged."""
-        try:
-            found: Snapshot = protocol.convert(msgspec.msgpack.decode(content), cls)
-        except (msgspec.DecodeError, TypeError):
-            return None
-        return found
-
-
-class Restored(NamedTuple):
-    """The revision that a rollback deploys."""
-
-    target: Revision
-    source: Source
-    inputs: Inputs
 
 
 class Base(NamedTuple):
@@ -82,13 +52,14 @@ class Revisions:
         self._manifests: dict[str, Manifest] = {}
         self._history: History = []  # the newest of any host
         self._ancestors: list[str] = []
+        self._last: Source | None = None  # the project as it was in the latest revision
         self._known_images: set[str] = set()
         self._is_deployed = False  # whether a host has a container on the cluster's networks
         self._holders: list[Connection] = []  # the hosts that have the new revision
         self.number = 0  # the highest that any member knows, and after ``begin`` the new one
 
     def check_origin(self) -> None:
-        """Raise Failed if the origin lacks a revision or a secret, or a mount would change its class."""
+        """Raise Failed if the origin lacks a revision, or one of its secrets or settings."""
         group = self._group
         name = group.project.name
         states = on_each(group.connections.values(), lambda each: each.call(read_state, name))
@@ -96,26 +67,47 @@ class Revisions:
         self._history = revision.newest(state[1] for state in states.values())
         self._known_images = {
             digest
-            for _, kept in states.values()
+            for _, kept, _ in states.values()
             for each in kept
             for digests in each.content.images.values()
             for digest in digests.values()
         }
         self._ancestors = [one for each in self._manifests.values() for one in each.ids()]
         self.number = self._history[-1].number if self._history else 0
-        for host, (other, kept) in sorted(states.items(), key=lambda pair: -_last_number(pair[1][1])):
+        for host, (other, kept, _) in sorted(states.items(), key=lambda pair: -_last_number(pair[1][1])):
             if kept or not self._history:  # otherwise it has missed the first revision, and so is behind
                 self._check_host(host, other, kept)
         self._check_other_members()
-        if not self._restored:
-            base = self._base
-            me = group.origin.name
-            # A deployment of 0.2.2161 has saved no copy on the origin.
-            holder = me if states[me][1] else min(states.keys() - {me}, default=me)
-            fetch = f"{self._meshctl} fetch {holder}"
-            conflicts.check_deletions(self._inputs, base.manifest, base.gone, self._options.overwrite, fetch)
-            before = self._history[-1].content.mounts if self._history else {}
-            conflicts.check_classes(self._inputs, before, group.project, group.placement)
+        if self._restored:
+            rollback.choose(name, self._history, self._restored.number)  # another host may know more
+            return
+        base = self._base
+        me = group.origin.name
+        # A deployment of 0.2.2161 has saved no copy on the origin.
+        holder = me if states[me][1] else min(states.keys() - {me}, default=me)
+        fetch = f"{self._meshctl} fetch {holder}"
+        conflicts.check_deletions(self._inputs, base.manifest, base.gone, self._options.overwrite, fetch)
+        if self._is_continued():
+            self._check_settings({key: each for state in states.values() for key, each in state[2].items()})
+
+    def _is_continued(self) -> bool:
+        """Return whether the revisions apply. They do not after `forget`, or once 0.2.2161 has deployed."""
+        if not (self._history and (self._manifests[self._group.origin.name].deployment or self._is_deployed)):
+            return False
+        return any(self._history[-1].id in each.ids() for each in self._manifests.values())
+
+    def _check_settings(self, sources: Mapping[str, Source]) -> None:
+        group = self._group
+        for each in [each for each in self._history if each.id in sources][-1:]:  # `down` deletes failed ones
+            self._last = sources[each.id]
+            conflicts.check_settings(
+                each.number, self._last, group.source, group.selection, self._options.unset
+            )
+        if self._is_deployed and not self._last and "." not in self._options.overwrite:
+            raise refusal(
+                f"no host has the files of revision {self._history[-1].number}, so its settings are unknown",
+                "check this command's options and variables, and add: --overwrite .",
+            )
 
     def _check_host(self, host: str, other: Manifest, kept: History) -> None:
         base = self._base.manifest
@@ -158,33 +150,40 @@ class Revisions:
 
     def check_edits(self, edits: Mapping[str, Edits]) -> None:
         """Raise Failed if one of the hosts' edits would be lost without the user's word."""
-        fetched = {} if self._restored else self._base.manifest.fetched
-        seen = {*self._base.seen, *((path, digest) for path, (_, digest) in fetched.items())}
-        fetch = "" if self._restored else f"{self._meshctl} fetch"
-        conflicts.check_edits(self._inputs, edits, seen, self._options.overwrite, fetch)
+        keep = f"to keep it, run: {self._meshctl} fetch {{}}"
+        if self._restored:
+            keep = f"to keep it, run {self._meshctl} fetch {{}}, and add --keep with the path of its mount"
+        conflicts.check_edits(self._inputs, edits, self._base.seen, self._options.overwrite, keep)
 
     def image_request(self) -> Request:
         """Return the options and records that choose the images."""
-        request = Request(self._options.build, self._options.pull, known=self._known_images)
+        options = self._options
+        request = Request(
+            options.build, options.pull, {*options.use_image}, {*options.keep_image}, known=self._known_images
+        )
         if self._restored:
             return request._replace(
                 pull="missing", recorded=self._restored.target.content.images, is_rollback=True
             )
-        if not self._history:
+        if not self._is_continued():
             return request
         latest = self._history[-1]
         behind = {
             host for host, each in self._manifests.items() if each.deployment and latest.id not in each.ids()
         }
-        # The revision is outdated after `down` and `forget`, or if 0.2.2161 has deployed the project since.
-        is_finished = not self._manifests[self._group.origin.name].deployment and not self._is_deployed
-        if is_finished or all(latest.id not in each.ids() for each in self._manifests.values()):
-            return request
+        before = self._last.project.builds() if self._last else {}
+        builds = self._group.project.builds()
         return request._replace(
-            recorded=latest.content.images, is_binding=not latest.is_complete, behind=behind
+            recorded=latest.content.images,
+            is_binding=not latest.is_complete,
+            behind=behind,
+            seen=latest.tags.get(self._group.origin.name, {}),
+            rebuilt={
+                image for image in builds.keys() & latest.content.images if builds[image] != before.get(image)
+            },
         )
 
-    def begin(self, images: Digests) -> None:
+    def begin(self, images: Digests, tags: Digests) -> None:
         """Make the new revision. A deployment that changes nothing continues the latest."""
         group = self._group
         source = group.source
@@ -200,10 +199,10 @@ class Revisions:
             images,
         )
         kept = self._history
+        seen = kept[-1].tags if kept else {}
         if not (kept and kept[-1].content == content and kept[-1].number == self.number):
             for each in kept:
-                if self._restored:
-                    each.is_undone |= each.number > self._restored.target.number
+                each.fetched_since |= self._base.manifest.fetched.keys()
             self.number += 1
             now_ms = time.time_ns() // 1_000_000
             new = Revision(
@@ -214,8 +213,17 @@ class Revisions:
                 now_ms,
                 sorted(group.placement.all_hosts()),
                 content,
+                restores=self._restored.target.number if self._restored else 0,
             )
             self._history = revision.extend(kept, new)
+        self._history[-1].tags = {
+            host: {
+                name: each
+                for name, each in (seen.get(host, {}) | tags.get(host, {})).items()
+                if name in images
+            }
+            for host in seen | tags
+        }
 
     def install(self, host: Connection, expendable: Edits, *, is_source: bool) -> None:
         """Give a host the revision and its files. Of its edits, only the ``expendable`` ones are replaced."""
@@ -252,83 +260,10 @@ def _last_number(kept: History) -> int:
     return kept[-1].number if kept else 0
 
 
-def restore(group: Group, selection: Selection, number: int | None, *, keep_placement: bool) -> Restored:
-    """Connect to the hosts of the revision to roll back to. Raises Failed."""
-    name, folder = group.origin.call(hosts.find_project, selection, os.getcwd(), hosts.user_environment())
-    restored = group.origin.call(load_revision, name, folder, number, keep_placement)
-    group.source = restored.source
-    group.connect_others(optional=False)
-    target = restored.target
-    if target.jobs_since:
-        warn(
-            f"the job {format_names(target.jobs_since)} has run since revision {target.number}; "
-            "its changes to your data stay, and the old version must work with them"
-        )
-    return restored
-
-
 @operation
-def load_revision(
-    session: Session, project: str, folder: Path, number: int | None, keep_placement: bool
-) -> Restored:
-    """Read a revision from this host's store, and use its project from now on."""
-    kept = history.read(project)
-    if not kept:
-        raise refusal(
-            f"this host has no revision of {project}", "meshctl compose ps shows the hosts that have one"
-        )
-    target = revision.rollback_target(kept)
-    if number is not None:
-        target = next((each for each in kept if each.number == number), None)
-    if not target:
-        what = "no earlier good revision" if number is None else f"no revision {number}"
-        listed = ", ".join(f"{each.number}{'' if each.is_complete else ' (failed)'}" for each in kept)
-        raise refusal(f"{project} has {what}", f"the kept revisions are: {listed}")
-    if not (snapshot := Snapshot.decode(history.read_snapshot(project, target.id))):
-        others = format_names({*target.hosts, target.origin} - {session.me})
-        hint = (
-            f"run the command on a host that has had it: {others}" if others else "restore the files yourself"
-        )
-        raise refusal(f"this host lacks the files of revision {target.number}", hint)
-    if os.path.realpath(target.content.folder) != os.path.realpath(folder):
-        what = f"revision {target.number} was deployed from {target.content.folder}"
-        raise refusal(what, "run the command in that folder; if it has been renamed, give it that name again")
-    state = "complete" if kept[-1].is_complete else "incomplete"
-    note(f"revision {kept[-1].number} is {state}; rolling back to revision {target.number}")
-    _keep_outside_files(snapshot.inputs)
-    source, inputs = _with_current_placement(session, snapshot) if keep_placement else snapshot
-    hosts.set_project(session, source)
-    return Restored(target, source, inputs)
-
-
-def _keep_outside_files(inputs: Inputs) -> None:
-    """Take today's version of the files that other programs may own, such as a renewed certificate."""
-    folder = Path(inputs.folder)
-    for key, entry in inputs.files.items():
-        present = None if Path(key).is_relative_to(folder) else inputfiles.read(Path(key), folder)
-        if present and not present.is_folder and present.digest != entry.digest:
-            warn(f"{key} is outside the project's folder, and is not rolled back")
-            entry.content = present.content
-
-
-def _with_current_placement(session: Session, snapshot: Snapshot) -> Snapshot:
-    source, inputs = snapshot
-    path = source.project.folder / placement.FILE
-    now = placement.read(path, session.me)
-    old = source.placement
-    if (now.per_host, now.copy, now.data) != (old.per_host, old.copy, old.data):
-        what = "the placement now gives the mounts other classes"
-        raise refusal(what, "restore per_host, copy and data in it, or omit --keep-placement")
-    for each in {path, path.resolve()}:
-        if (entry := inputfiles.read(each, source.project.folder)) and str(each) in inputs.files:
-            inputs.files[str(each)] = entry
-    return Snapshot(source._replace(placement=now), inputs)
-
-
-@operation
-def read_state(_session: Session, project: str) -> tuple[Manifest, History]:
-    """Return this host's manifest and revisions."""
-    return manifest.read(project), history.read(project)
+def read_state(_session: Session, project: str) -> tuple[Manifest, History, dict[str, Source]]:
+    """Return this host's manifest and revisions, and the settings of the latest ones."""
+    return manifest.read(project), history.read(project), snapshots.recent_sources(project)
 
 
 @operation
@@ -358,7 +293,7 @@ def install_revision(
     used = {path for path, users in inputs.mounts.items() if not users.isdisjoint(session.plan.local())}
     with interrupts.deferred():  # files that the manifest lacks would count as edits
         inputcopies.install(inputs, session.plan, expendable, is_source=is_source)
-        history.write_snapshot(name, current.id, Snapshot(source, inputs).encode())
+        snapshots.write(name, current.id, Snapshot(source, inputs))
         history.write(name, kept)
         manifest.write(
             name, Manifest(current.id, inputs.digests(), inputs.folder, ancestors, inputs.secrets, used)

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshctl import dockercli
-from meshctl.compose.checks import checks, renames
+from meshctl.compose.checks import checks, mountclasses, renames
+from meshctl.compose.deploy import snapshots
 from meshctl.compose.files import inputcopies, inputedits, inputs, override
 from meshctl.compose.files.inputedits import Edits
 from meshctl.compose.files.inputs import Inputs
@@ -50,6 +51,7 @@ def collect_inputs(session: Session, variables: dict[str, str | None], options: 
     """Read the files that all hosts need."""
     override.check_loader_is_used(session.command)
     checks.check_options(session.project, options)
+    mountclasses.check(session.client, session.me, session.project, session.placement, all_hosts=True)
     for job in filter(session.project.is_awaited_to_complete, sorted(session.project.enabled)):
         if len(hosts := session.placement.hosts(job)) > 1:
             note(f"the job {job} runs on {format_names(hosts)} in turn; to run it once, place it on one host")
@@ -72,6 +74,7 @@ def take_lock(session: Session, timeout: float) -> None:
 def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Role) -> HostPlan:
     """Make this host's plan. It changes nothing, and does not need the project's files."""
     client = session.client
+    former = (each.project.enabled for each in snapshots.recent_sources(session.project.name).values())
     plan = checks.make_plan(
         client,
         session.me,
@@ -80,6 +83,7 @@ def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Rol
         options,
         incoming.paths(),
         {*incoming.placeholders},
+        frozenset().union(*former) - session.project.enabled,
     )
     session.plan = plan
     session.inputs = incoming

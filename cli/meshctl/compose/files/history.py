@@ -1,6 +1,5 @@
 """Stores a project's revisions on this host. Only root can read more than the current one's number."""
 
-import contextlib
 import json
 from pathlib import Path
 
@@ -15,10 +14,8 @@ REPOSITORY = "meshd-revision"  # its tags keep each revision's images from being
 
 
 def read(project: str) -> History:
-    """Return the revisions that this host knows."""
-    with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-        return msgspec.json.decode((override.inputs_folder(project) / "revisions").read_bytes(), type=History)
-    return []
+    """Return the revisions that this host knows. Raises Failed."""
+    return inputfiles.read_state(project, "revisions", msgspec.json.Decoder(History).decode) or []
 
 
 def write(project: str, history: History) -> None:
@@ -27,18 +24,6 @@ def write(project: str, history: History) -> None:
     current = history[-1]
     summary = {key: getattr(current, key) for key in ("number", "id", "origin", "time_ms")}
     override.write_state_file(_summary_path(project), json.dumps(summary | {"complete": current.is_complete}))
-
-
-def read_snapshot(project: str, revision_id: str) -> bytes:
-    """Return a revision's saved files and variables, or b"" if this host lacks them."""
-    with contextlib.suppress(FileNotFoundError):
-        return (override.inputs_folder(project) / f"{revision_id}.snapshot").read_bytes()
-    return b""
-
-
-def write_snapshot(project: str, revision_id: str, content: bytes) -> None:
-    """Save a revision's files and variables."""
-    replace_atomically(inputfiles.private_folder(project) / f"{revision_id}.snapshot", content, 0o600)
 
 
 def image_tag(project: str, digest: str) -> str:

@@ -5,7 +5,7 @@ import os
 import shlex
 import stat
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,15 +15,13 @@ from meshctl.compose.files.inputmounts import is_within
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.manifest import Manifest
 from meshctl.compose.model.data import refusal
-from meshctl.compose.model.paths import has_files
+from meshctl.compose.model.paths import is_empty_file
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
 from meshctl.errors import Failed, os_error_text
 from meshctl.report import warn
-from meshctl.table import abbreviate_names
 
 REPEAT = "repeat the command to deploy the new version"
-DECLARE = "give {} a class in placement.toml: `copy` deploys it, and `data` or `per_host` leaves it alone"
 
 
 class Change(NamedTuple):
@@ -66,9 +64,8 @@ def check(inputs: Inputs, plan: Plan, *, is_source: bool) -> list[Change]:
         _require_source_unchanged(inputs)
         return []
     changes = plan_changes(inputs, manifest.locate(plan.project.name, plan.project.folder))
-    _check_uncopied(inputs, plan)
     check_secrets_stay_private(inputs)
-    warn(*_warnings(inputs, changes))
+    warn(*_owner_warnings(changes))
     return changes
 
 
@@ -78,9 +75,7 @@ def install(inputs: Inputs, plan: Plan, expendable: inputedits.Edits, *, is_sour
     if is_source:
         _require_source_unchanged(inputs)
     else:
-        changes = plan_changes(
-            inputs, manifest.locate(plan.project.name, plan.project.folder), dict(expendable)
-        )
+        changes = plan_changes(inputs, manifest.locate(plan.project.name, plan.project.folder))
     for change in changes:
         if change.discards_edit and (str(change.path), _digest(change.present)) not in expendable:
             raise Failed(f"{change.name} was edited during the deployment; no container was changed")
@@ -140,17 +135,15 @@ def require_unchanged(inputs: Inputs) -> None:
 def _require_source_unchanged(inputs: Inputs) -> None:
     edited = forbidden_files(inputs)
     for path, entry in inputs.files.items():
-        if (
-            not entry.is_rewritable
-            and inputfiles.read_digest(Path(path), Path(inputs.folder)) != entry.digest
-        ):
+        if inputfiles.read_digest(Path(path), Path(inputs.folder)) != entry.digest:
             edited.add(path)
     if edited:
-        raise Failed(f"{min(edited)} was edited during the deployment; no container was changed", REPEAT)
+        hint = f"{REPEAT}; if a program keeps writing there, name the mount in the placement's `data`"
+        raise Failed(f"{min(edited)} was edited during the deployment; no container was changed", hint)
 
 
-def plan_changes(inputs: Inputs, last: Manifest, forced: Collection[str] = ()) -> list[Change]:
-    """Return the changes in order. A service's rewrite stays unless it is ``forced``. Raises Failed."""
+def plan_changes(inputs: Inputs, last: Manifest) -> list[Change]:
+    """Return the changes in order. Raises Failed."""
     folder = Path(inputs.folder)
     changes = []
     for key in (*sorted(_obsolete_paths(inputs, last), reverse=True), *sorted(inputs.files)):
@@ -165,7 +158,7 @@ def plan_changes(inputs: Inputs, last: Manifest, forced: Collection[str] = ()) -
         change = Change(
             path, inputedits.display_name(key, inputs.folder), present, wanted, last.digests.get(key)
         )
-        if _is_needed(change) or (key in forced and change.discards_content):
+        if _is_needed(change):
             _check_replaceable(change, inputs)
             changes.append(change)
     return changes
@@ -178,6 +171,10 @@ def _obsolete_paths(inputs: Inputs, last: Manifest) -> set[str]:
         is_deleted = is_within(path, inputs.mirrored) and not is_within(path, inputs.per_host)
         if is_deleted and folder in path.parents and inputmounts.resolve(path.parent, folder) == path.parent:
             found.add(str(path))
+    for root in inputs.mirrored & inputs.files.keys():
+        extra = inputedits.list_files(root, inputs.per_host) - inputs.files.keys()
+        # In a writable folder, Docker creates an empty file on which to mount another.
+        found.update(each for each in extra if not (inputs.files[root].is_rewritable and is_empty_file(each)))
     return found
 
 
@@ -193,8 +190,6 @@ def _is_needed(change: Change) -> bool:
     wanted = change.wanted
     if not present or not wanted:
         return present is not wanted
-    if wanted.is_rewritable and wanted.digest == change.deployed and not present.is_folder:
-        return False  # the origin has nothing new, so keep what the service has written
     if present.digest != wanted.digest:
         return True
     return present.mode != wanted.mode or (present.uid, present.gid) != wanted.local_owner(present)
@@ -221,22 +216,6 @@ def _check_replaceable(change: Change, inputs: Inputs) -> None:
         raise refusal(what, "copy it here yourself, or move it into the project's folder")
 
 
-def _check_uncopied(inputs: Inputs, plan: Plan) -> None:
-    """Raise Failed if a service of this host would lack files that are not copied."""
-    for mount in inputs.uncopied:
-        if not (users := format_names(mount.users.intersection(plan.starting()))):
-            continue
-        what = f"{users} mounts {mount.name}, which is not copied because {mount.why}"
-        hint = DECLARE.format(mount.name)
-        if missing := [each for each in mount.expected if each not in inputs.paths() and not has_files(each)]:
-            raise refusal(
-                f"{what}, and this host lacks {abbreviate_names(missing)}",
-                "copy it here yourself",
-                f"or {hint}",
-            )
-        warn(f"{what}, so this host's copy may differ from the origin's; {hint}")
-
-
 def check_secrets_stay_private(inputs: Inputs) -> None:
     """Raise Failed if only a folder above the project protects a secret, and that folder is open here."""
 
@@ -256,11 +235,7 @@ def check_secrets_stay_private(inputs: Inputs) -> None:
             )
 
 
-def _warnings(inputs: Inputs, changes: list[Change]) -> Iterator[str]:
-    removed = {str(each.path) for each in changes}
-    for root in sorted(inputs.mirrored):
-        if extra := sorted(inputedits.list_files(root, inputs.per_host) - inputs.files.keys() - removed):
-            yield f"this host also has {abbreviate_names(extra)}; remove any such file that is outdated"
+def _owner_warnings(changes: list[Change]) -> Iterator[str]:
     for change in changes:
         entry = change.wanted
         if (

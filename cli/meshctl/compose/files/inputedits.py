@@ -60,9 +60,7 @@ def _has_vanished(last: Manifest) -> bool:
 
 def list_files(root: str, per_host: Collection[str]) -> set[str]:
     """Return this host's files at or below a path."""
-    paths = itertools.islice(
-        inputmounts.walk(Path(root), per_host), 2 * inputmounts.FILES_MAX * inputmounts.DECLARED_FACTOR
-    )
+    paths = itertools.islice(inputmounts.walk(Path(root), per_host), 2 * inputmounts.FILES_MAX)
     return {str(each) for each in paths if each.is_file() and each.name not in PLACEHOLDER_FILES}
 
 

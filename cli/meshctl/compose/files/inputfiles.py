@@ -7,12 +7,17 @@ import os
 import pwd
 import secrets
 import stat
+from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
 from meshctl.compose.files import override
+from meshctl.compose.model.data import refusal
 from meshctl.setup.files import replace_atomically
+
+T = TypeVar("T")
 
 FOLDER_DIGEST = f"{stat.S_IFDIR:o}:{hashlib.sha256().hexdigest()}"
 
@@ -124,6 +129,20 @@ def back_up(project: str, group: str, path: Path, entry: Entry) -> Path:
     copy.parent.mkdir(parents=True, exist_ok=True)
     write(copy, entry, None)
     return copy
+
+
+def read_state(project: str, name: str, decode: Callable[[bytes], T]) -> T | None:
+    """Decode a file in the ``private_folder``, unless it is missing. Raises Failed."""
+    path = override.inputs_folder(project) / name
+    try:
+        return decode(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (msgspec.DecodeError, TypeError, UnicodeError) as error:
+        raise refusal(
+            f"{path} is damaged: {error}",
+            "restore it from a backup, or delete it; this host then no longer knows what it has recorded",
+        ) from None
 
 
 def private_folder(project: str) -> Path:

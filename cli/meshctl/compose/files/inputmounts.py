@@ -1,7 +1,6 @@
 """Decides whether each mount is copied, is data, or is each host's own."""
 
 import os
-import re
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -11,34 +10,20 @@ from meshctl.compose.model.data import DataMount
 from meshctl.compose.model.placement import Placement
 from meshctl.compose.model.project import Project
 
-# A larger mount counts as data.
-FILES_MAX = 2000
-SIZE_MAX_MIB = 16
-DECLARED_FACTOR = 16  # a mount that the placement names in `copy` may be this many times larger
+# A larger mount is not copied.
+FILES_MAX = 32_000
+SIZE_MAX_MIB = 256
 COPIED, DATA, OWN = "copied", "data", "each host's own"  # the classes of mounts
-DATA_FILE = re.compile(r"PG_VERSION|ibdata1|WiredTiger|MANIFEST-\d+|.*\.(rdb|aof|ibd|mdb|sst|wal|duckdb|log)")
-DATA_FOLDERS = ("data", "pgdata", "db", "media", "upload", "uploads", "backup", "backups")
-SQLITE_HEADER = b"SQLite format 3\0"
-# Paths in a container of configuration files that their programs only read, even without :ro.
-NEVER_REWRITTEN = re.compile(
-    r".*/(nginx|haproxy|httpd|apache2|traefik|envoy|prometheus|alertmanager|mysql|postgresql|php)[/.].*"
-    r"|.*/Caddyfile|.*\.(sh|sql|template)"
-)
 
 
 class InputMount(NamedTuple):
-    """A bind mount, config or secret that its services seem only to read."""
+    """A bind mount, config or secret that is read-only, or that the placement names in `copy`."""
 
     path: Path
     store: DataMount
     contents: list[Path]  # the path with its links resolved, and all below it; empty if missing or not copied
-    obstacle: str = ""  # why it is not copied
+    obstacle: str = ""  # why it cannot be copied
     is_declared: bool = False  # whether the placement names it in `copy`
-
-    @property
-    def is_rewritable(self) -> bool:
-        """Whether this is a configuration file that its service may rewrite, as Redis does."""
-        return not self.is_declared and not all(map(NEVER_REWRITTEN.fullmatch, self.store.written_at))
 
 
 def find(project: Project, placement: Placement) -> Iterator[InputMount]:
@@ -49,10 +34,7 @@ def find(project: Project, placement: Placement) -> Iterator[InputMount]:
     stores = [each for each in data.mounts_and_files(project) if each.path]
     stores = [each for each in stores if each.path in copies or not data.HOST_PATH.fullmatch(str(each.path))]
     written = [
-        each
-        for each in stores
-        if each.path in declared
-        or (each.written_at and not _is_config_file(each) and each.path not in copies)
+        each for each in stores if each.path in declared or (each.written_at and each.path not in copies)
     ]
     for store in stores:
         path = Path(str(store.path))
@@ -62,9 +44,9 @@ def find(project: Project, placement: Placement) -> Iterator[InputMount]:
         is_declared = path in copies
         others = [each for each in written if not (is_declared and each.path in per_host)]
         contents: list[Path] = []
-        obstacle = _location_obstacle(store, real, project.folder, others, is_declared=is_declared)
+        obstacle = _location_obstacle(store, real, project.folder, others)
         if not obstacle and os.path.exists(real):
-            contents, obstacle = _list_configuration(real, per_host, is_declared=is_declared)
+            contents, obstacle = _list_contents(real, per_host)
         yield InputMount(path, store, contents, obstacle, is_declared)
 
 
@@ -129,13 +111,7 @@ def _is_socket(path: Path) -> bool:
     return os.path.exists(path) and path.is_socket()  # a dry run may lack the right to look
 
 
-def _is_config_file(store: DataMount) -> bool:
-    return all(map(data.CONFIG_FILE.fullmatch, store.written_at)) and os.path.isfile(str(store.path))
-
-
-def _location_obstacle(
-    store: DataMount, real: Path, folder: Path, written: list[DataMount], *, is_declared: bool
-) -> str:
+def _location_obstacle(store: DataMount, real: Path, folder: Path, written: list[DataMount]) -> str:
     if real == folder:
         return "it is the project's whole folder"
     if not real.is_relative_to(folder) and (store.kind == "folder" or os.path.isdir(real)):
@@ -144,38 +120,23 @@ def _location_obstacle(
         path = resolve(Path(str(other.path)), folder)
         if path.is_relative_to(real) or real.is_relative_to(path):
             return f"a service may write to {other.name}"
-    for _, target in sorted(store.mounted):
-        if os.path.isdir(real) and Path(target).name in DATA_FOLDERS and not is_declared:
-            return f"a folder at {target} usually has data"
     return ""
 
 
-def _list_configuration(
-    root: Path, per_host: Collection[Path], *, is_declared: bool
-) -> tuple[list[Path], str]:
+def _list_contents(root: Path, per_host: Collection[Path]) -> tuple[list[Path], str]:
     """Return the contents of a mount, or else the reason not to copy them."""
     found = []
     size = 0
-    factor = DECLARED_FACTOR if is_declared else 1
     try:
         for path in walk(root, per_host):
             found.append(path)
             size += 0 if path.is_dir() else path.lstat().st_size
-            if len(found) > FILES_MAX * factor or size > SIZE_MAX_MIB * factor << 20:
-                return [], f"it has more than {FILES_MAX * factor} files or {SIZE_MAX_MIB * factor} MiB"
+            if len(found) > FILES_MAX or size > SIZE_MAX_MIB << 20:
+                return [], f"it has more than {FILES_MAX} files or {SIZE_MAX_MIB} MiB"
             if path.name != path.name.encode(errors="replace").decode():
                 return [], f"the name {os.fsencode(path.name)!r} is not UTF-8"
-            if path.is_symlink() or path.is_dir():
-                continue
-            if not path.is_file() or (not is_declared and _is_data_file(path)):
-                return [], f"{path.name} seems to be a database, log or socket"
+            if not (path.is_symlink() or path.is_dir() or path.is_file()):
+                return [], f"{path.name} is a socket, pipe or device"
     except OSError as error:
         return [], f"{error.filename} cannot be read"
     return found, ""
-
-
-def _is_data_file(path: Path) -> bool:
-    if DATA_FILE.fullmatch(path.name):
-        return True
-    with path.open("rb") as stream:
-        return stream.read(len(SQLITE_HEADER)) == SQLITE_HEADER

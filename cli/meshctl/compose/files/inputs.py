@@ -19,15 +19,6 @@ from meshctl.compose.model.project import Compose, Project
 from meshctl.errors import os_error_text
 
 
-class Uncopied(msgspec.Struct):
-    """A mount that is not copied, although the origin has files in it and the placement gives it no class."""
-
-    name: str
-    why: str
-    users: set[str]
-    expected: list[str]  # the paths of a read-only mount that the hosts of its services must already have
-
-
 class Placeholder(msgspec.Struct):
     """An empty file or folder that the user has prepared for services to write to."""
 
@@ -48,7 +39,6 @@ class Inputs(msgspec.Struct):
     forbidden: set[str] = set()  # files that Compose loads by default, and that the origin lacks
     mirrored: set[str] = set()  # at and below these paths, the origin has nothing but ``files``
     per_host: set[str] = set()  # the exceptions to ``mirrored``
-    uncopied: list[Uncopied] = []
     placeholders: dict[str, Placeholder] = {}
 
     def paths(self) -> frozenset[str]:
@@ -91,8 +81,8 @@ def collect(
     try:
         _add_compose_files(inputs, command, project, variables)
         for mount in inputmounts.find(project, placement):
-            _add_mount(inputs, mount)
-        _add_writable_mounts(inputs, project, placement)
+            add_mount(inputs, mount)
+        _add_placeholders(inputs, project)
     except OSError as error:
         raise data.refusal(f"{error.filename} cannot be read: {os_error_text(error)}") from None
     for each in project.secrets.values():
@@ -138,13 +128,9 @@ def _seccomp_profiles(project: Project) -> Iterator[Path]:
                 yield Path(os.path.normpath(project.folder / found[1].replace("$$", "$")))
 
 
-def _add_mount(inputs: Inputs, mount: InputMount) -> None:
-    folder = Path(inputs.folder)
+def add_mount(inputs: Inputs, mount: InputMount) -> None:
+    """Add a mount's files, unless it cannot be copied. Raises OSError."""
     if mount.obstacle:
-        paths = folder.glob("[!.]*") if mount.path == folder else [mount.path]
-        expected = [str(each) for each in paths if has_files(each) and not override.is_loader_path(each)]
-        if expected:
-            inputs.uncopied.append(Uncopied(mount.store.name, mount.obstacle, mount.store.users, expected))
         return
     if not mount.contents:
         inputs.missing.add(str(mount.path))
@@ -159,22 +145,18 @@ def _add_mount(inputs: Inputs, mount: InputMount) -> None:
     for path in (_add_path(inputs, mount.path), *below):
         entry = _add_entry(inputs, path)
         entry.is_mounted = True
-        entry.is_rewritable |= mount.is_rewritable
+        entry.is_rewritable |= bool(mount.store.written_at)
         if not entry.is_folder and not entry.mode & stat.S_IROTH:
             inputs.secrets.add(str(path))
 
 
-def _add_writable_mounts(inputs: Inputs, project: Project, placement: Placement) -> None:
-    declared = inputmounts.named_paths(project, placement.data)
+def _add_placeholders(inputs: Inputs, project: Project) -> None:
     for store in data.declared_mounts(project):
         path = Path(store.path or "")
-        kind = inputs.classes[store.name]
-        if store.kind != "folder" or not store.written_at or kind == inputmounts.COPIED:
+        if store.kind != "folder" or not store.written_at or inputs.classes[store.name] == inputmounts.COPIED:
             continue
-        if has_files(path) and not is_empty_file(path):
-            if kind == inputmounts.DATA and path not in declared:
-                inputs.uncopied.append(Uncopied(store.name, "it is writable", store.users, []))
-        elif project.folder in path.parents and path.exists() and not path.is_symlink():
+        is_empty = is_empty_file(path) or not has_files(path)
+        if is_empty and project.folder in path.parents and not path.is_symlink():
             entry = inputfiles.read(path, project.folder)
             if entry and not (entry.is_folder and store.seems_to_be_a_file):
                 entry.is_rewritable = True

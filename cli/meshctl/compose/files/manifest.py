@@ -1,6 +1,5 @@
 """The manifest, which says what the last deployment gave this host. Any other content is an edit."""
 
-import contextlib
 import functools
 import os
 from pathlib import Path
@@ -52,16 +51,12 @@ class Manifest(msgspec.Struct):
 
 
 def read(project: str) -> Manifest:
-    """Return a project's manifest, which is empty before the first deployment."""
-    with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-        found = msgspec.json.decode(
-            (override.inputs_folder(project) / "manifest").read_bytes(), type=Manifest
-        )
-        if not found.folder:  # written by 0.2.2161
-            placements = [path for path in map(Path, found.digests) if path.name == FILE]
-            found.folder = min((str(path.parent) for path in placements), key=len, default="")
-        return found
-    return Manifest()
+    """Return a project's manifest, which is empty before the first deployment. Raises Failed."""
+    found = inputfiles.read_state(project, "manifest", msgspec.json.Decoder(Manifest).decode) or Manifest()
+    if not found.folder:  # written by 0.2.2161
+        placements = [path for path in map(Path, found.digests) if path.name == FILE]
+        found.folder = min((str(path.parent) for path in placements), key=len, default="")
+    return found
 
 
 def read_all() -> dict[str, Manifest]:

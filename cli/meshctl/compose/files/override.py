@@ -80,12 +80,16 @@ def _remembered_options(folder: Path, project: str | None) -> Record:
     """Return the options of the last `up` in a folder: of the named project, or else of any."""
     options: Record = {}
     with contextlib.suppress(OSError, ValueError, IndexError, KeyError, TypeError):
-        if project and project != deployed_project(folder):
-            by_folder = json.loads(host_override_path(project).read_text().rpartition(OPTIONS)[2])
-            options |= by_folder[str(folder)]
-        else:
-            for path in generated_loader_files(folder):
+        loaders = generated_loader_files(folder)
+        if loaders and project in (None, deployed_project(folder)):
+            for path in loaders:
                 options |= json.loads(path.read_text().splitlines()[1].removeprefix(OPTIONS))
+        else:  # another project has the loader, or `git clean` has removed it
+            texts = (
+                each.read_text().partition(f"\n{OPTIONS}")[2] for each in STATE.glob(f"{project or '*'}.yaml")
+            )
+            (by_folder,) = (each for each in map(json.loads, filter(None, texts)) if str(folder) in each)
+            options |= by_folder[str(folder)]
     return options
 
 

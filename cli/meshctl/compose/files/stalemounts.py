@@ -4,8 +4,11 @@ Their label may be right again after a rollback, but a bind mount keeps showing 
 """
 
 import contextlib
+import os
+from pathlib import Path
 
-from meshctl.compose.files import inputdigests, inputfiles, override
+from meshctl.compose.files import inputfiles, override, starttimes
+from meshctl.compose.model import data
 from meshctl.compose.model.plan import Plan
 
 
@@ -18,7 +21,14 @@ def mark(plan: Plan, services: set[str]) -> None:
 
 def find(plan: Plan) -> set[str]:
     """Return this host's services that must be recreated."""
-    return _marked(plan) | inputdigests.replaced_folders(plan)
+    return _marked(plan) | {
+        service
+        for store in data.declared_mounts(plan.project)
+        if os.path.isdir(path := str(store.path or "")) and not data.HOST_PATH.fullmatch(path)
+        for service in store.users.intersection(plan.local())
+        for each in plan.inspect_containers(service)
+        if each["State"]["Running"] and starttimes.is_replaced(each, Path(path))
+    }
 
 
 def _marked(plan: Plan) -> set[str]:

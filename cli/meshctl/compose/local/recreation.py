@@ -51,7 +51,7 @@ def find_changes(
 
     ``texts`` has each service's inline configs and secrets, and ``known`` has further reasons.
     """
-    containers = {name: inputdigests.inspect_containers(made, name) for name in made.local()}
+    containers = {name: made.inspect_containers(name) for name in made.local()}
     digests = inputdigests.for_texts(made, texts)
     replaced = stalemounts.find(made)
     hashes = _settings_hashes(made, balanced, containers)
@@ -179,9 +179,7 @@ def image_changes(made: plan.Plan, options: plan.UpOptions) -> Iterator[tuple[st
         is_kept = policy in ("missing", "if_not_present", "never") and not (
             options.build and "build" in config
         )
-        differs = any(
-            each["Image"] != image.get("Id") for each in inputdigests.inspect_containers(made, name)
-        )
+        differs = any(each["Image"] != image.get("Id") for each in made.inspect_containers(name))
         # The containerd store, whose images have a Descriptor, gives even an unchanged rebuild a new id.
         if differs and image and is_kept and "Descriptor" not in image:
             yield name, Reason("its image has changed")

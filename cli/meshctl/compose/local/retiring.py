@@ -13,6 +13,7 @@ from meshctl.compose.local import waiting
 from meshctl.compose.local.teardown import remove_unused_services
 from meshctl.compose.model import balance
 from meshctl.compose.model.data import refusal
+from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, inspect
 from meshctl.compose.model.survey import LIVE
@@ -25,15 +26,13 @@ PUBLISHED = re.compile(r"publish=(?:\[[^]]*\]:|\d+\.[\d.]+:)?([\d-]+)[\d:-]*(?:/
 
 
 def check_orphans(plan: Plan) -> None:
-    """Warn of orphans that will keep running. Raises Failed if one is in a service's way."""
-    if plan.removes_orphans:
-        return
-    for each in plan.orphans():
-        what = f"the project no longer has the service {each['service']}"
-        if each["state"] in LIVE and (found := find_conflict(plan, each, plan.project.enabled)):
-            raise refusal(f"{what}, whose container still has {found}", "to remove it, add --remove-orphans")
-        if plan.all_hosts or plan.leaving() or not plan.starting():  # otherwise Compose says so
-            warn(f"{what}; to remove its containers, add --remove-orphans")
+    """Raise Failed if a service that the project no longer has would keep running."""
+    running = (each for each in plan.orphans() if each["state"] in LIVE and each not in plan.retiring())
+    if names := {each["service"] for each in running}:
+        raise refusal(
+            f"the project no longer has the service {format_names(names)}, which still runs on {plan.me}",
+            "to remove its containers, and keep their volumes, add: --remove-orphans",
+        )
 
 
 def find_conflict(plan: Plan, container: Record, services: Collection[str]) -> str:

@@ -16,7 +16,7 @@ from meshctl.compose.model.publishing import Publisher
 from meshctl.compose.model.survey import Survey
 from meshctl.errors import Failed
 from meshctl.listing import Record
-from meshctl.report import warn
+from meshctl.report import note
 
 LABEL_MAX_CHARS = 1023  # the most that the daemon reads of a container's label
 
@@ -34,6 +34,9 @@ class UpOptions(msgspec.Struct, frozen=True):
     no_drain: bool = False
     remove_orphans: bool = False
     overwrite: tuple[str, ...] = ()
+    unset: tuple[str, ...] = ()
+    use_image: tuple[str, ...] = ()
+    keep_image: tuple[str, ...] = ()
     skip_jobs: bool = False  # set by a rollback, and only by that
 
 
@@ -55,6 +58,7 @@ class Plan(NamedTuple):
     removes_orphans: bool = False
     prepared: Set[str] = frozenset()  # the empty files and folders that it creates here if they are missing
     is_rollback: bool = False
+    dropped: Set[str] = frozenset()  # the services that this host's last revision ran, and this one does not
 
     @property
     def confirmed(self) -> Set[str]:
@@ -79,22 +83,28 @@ class Plan(NamedTuple):
 
     def starting(self) -> list[str]:
         """Return the services that will run on this host."""
-        return [name for name in self.local() if name in self.project.enabled | self.before.running(self.me)]
+        wanted = self.project.enabled | (self.before.running(self.me) - self.dropped)
+        return [name for name in self.local() if name in wanted]
 
     def leaving(self) -> list[Record]:
         """Return this host's containers whose services are placed elsewhere."""
-        others = self.project.services.keys() - self.local()
+        others = self.project.services.keys() - self.local() - self.dropped
         return [each for each in self.before.containers(self.me) if each["service"] in others]
 
     def orphans(self) -> list[Record]:
-        """Return this host's containers whose services the project no longer has."""
-        return [
-            each for each in self.before.containers(self.me) if each["service"] not in self.project.services
-        ]
+        """Return this host's containers whose services the project no longer has, or no longer enables."""
+        known = self.project.services.keys() - self.dropped
+        return [each for each in self.before.containers(self.me) if each["service"] not in known]
 
     def retiring(self) -> list[Record]:
         """Return the containers that this host removes."""
-        return self.leaving() + (self.orphans() if self.removes_orphans else [])
+        orphans = [each for each in self.orphans() if self.removes_orphans or each["service"] in self.dropped]
+        return self.leaving() + orphans
+
+    def inspect_containers(self, service: str) -> list[Record]:
+        """Return Docker's descriptions of a service's containers on this host."""
+        inspected = (inspect("container", each["id"]) for each in self.before.containers(self.me, service))
+        return [each for each in inspected if each]
 
     def networks_of(self, service: str) -> list[Network]:
         """Return a service's cluster networks."""
@@ -136,7 +146,7 @@ def plan_load_balancing(client: Client, plan: Plan) -> dict[str, BalancingChange
         elif image and (given or any(name in project.dependencies(each) for each in project.services)):
             raise Failed(f"{name} declares no port, so it cannot be balanced; nothing was changed", hint)
         elif image:
-            warn(f"{name} declares no port, so its replicas are not balanced; {hint}")
+            note(f"{name} declares no port, so its name leads to each of its replicas; {hint}")
     return found
 
 

@@ -13,10 +13,10 @@ from typing import NamedTuple
 from meshctl import dockercli
 from meshctl.errors import Failed
 from meshctl.listing import Record
-from meshctl.report import warn
 
 VERSION = re.compile(r"(\d+)\.(\d+)")
 OLDEST = (2, 26)  # the oldest version of Compose that is tested with the generated files
+UNREADABLE_PROFILES = "the services of inactive profiles cannot be placed"
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 
 
@@ -31,7 +31,7 @@ class Project(NamedTuple):
     enabled: frozenset[str]  # the services that `docker compose up` would start
     configs: Mapping[str, Record] = {}
     secrets: Mapping[str, Record] = {}
-    warnings: tuple[str, ...] = ()  # those that Compose prints, as for a variable that is not set
+    warnings: tuple[str, ...] = ()  # those that Compose prints, and its error about inactive profiles
 
     def dependencies(self, service: str) -> dict[str, Record]:
         """Return a service's depends_on, which includes the dependencies that Compose infers."""
@@ -51,6 +51,14 @@ class Project(NamedTuple):
     def image(self, service: str) -> str:
         """Return the name of a service's image."""
         return str(self.services[service].get("image") or f"{self.name}-{service}")
+
+    def builds(self) -> dict[str, set[str]]:
+        """Return the `build` sections of each image, as text that does not depend on the project's folder."""
+        found: dict[str, set[str]] = {}
+        for name in (name for name, config in self.services.items() if "build" in config):
+            text = json.dumps(self.services[name]["build"], sort_keys=True, ensure_ascii=False)
+            found.setdefault(self.image(name), set()).add(text.replace(str(self.folder), "."))
+        return found
 
     def mounted_images(self, service: str) -> list[str]:
         """Return the sources of a service's image volumes. Each names an image or a ``built`` service."""
@@ -126,10 +134,11 @@ class Compose(NamedTuple):
         """Return the project. Raises Failed."""
         done = self._capture(["config", "--format=json"])
         enabled = whole = json.loads(done.stdout)
+        warnings = parse_warnings(done.stderr)
         try:  # profiles may exclude each other, so they need not be consistent
             whole = self._replace(profiles=("*",)).config("--no-consistency")
         except Failed as error:
-            warn(f"the services of inactive profiles cannot be placed: {error.what}")
+            warnings.append(f"{UNREADABLE_PROFILES}: {error.what}")
         services, networks, volumes = (whole.get(key) or {} for key in ("services", "networks", "volumes"))
         return Project(
             whole["name"],
@@ -140,7 +149,7 @@ class Compose(NamedTuple):
             frozenset(enabled.get("services") or ()),
             whole.get("configs") or {},
             whole.get("secrets") or {},
-            tuple(dict.fromkeys(parse_warnings(done.stderr))),
+            tuple(dict.fromkeys(warnings)),
         )
 
     def _argv(self, args: Iterable[str]) -> list[str]:

@@ -34,13 +34,12 @@ class Revision(msgspec.Struct):
     hosts: list[str]  # those of the placement
     content: Content
     is_complete: bool = False
-    is_undone: bool = False  # whether a rollback has gone back past it
+    restores: int = 0  # for a rollback, the number of its target
     jobs_since: set[str] = set()  # the jobs that later revisions have started
-
-    @property
-    def is_good(self) -> bool:
-        """Whether a rollback may choose this revision."""
-        return self.is_complete and not self.is_undone
+    fetched_since: set[str] = set()  # the files that later revisions have taken over from other hosts
+    tags: dict[
+        str, dict[str, str]
+    ] = {}  # by host and image name: the digest that deployments have seen there
 
 
 History = list[Revision]  # oldest first
@@ -57,14 +56,19 @@ def newest(histories: Iterable[History]) -> History:
 
 def extend(history: History, revision: Revision) -> History:
     """Add a revision, and drop the oldest ones."""
-    good = [each for each in history if each.is_good][-1:]
+    good = [each for each in history if each.is_complete][-1:]
     return [*(each for each in history if each in good or each in history[1 - KEPT :]), revision]
 
 
+def since_complete(history: History) -> History:
+    """Return the revisions whose containers may still run: the last complete one, and all later ones."""
+    return history[max((index for index, each in enumerate(history) if each.is_complete), default=0) :]
+
+
 def rollback_target(history: History) -> Revision | None:
-    """Return the last good revision before the current one."""
-    *earlier, current = history
-    for each in reversed(earlier):
-        if each.is_good and not (current.is_complete and each.content == current.content):
-            return each
-    return None
+    """Return the revision that a failed deployment was to replace, unless that is in doubt."""
+    good = since_complete(history)[0]
+    latest = history[-1]
+    return (
+        good if good.is_complete and not latest.is_complete and latest.restores in (0, good.number) else None
+    )

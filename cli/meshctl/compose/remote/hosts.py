@@ -57,6 +57,7 @@ class Group:
 
     origin: Connection
     source: Source
+    selection: Selection  # the options that the user has typed
 
     def __init__(self, api_socket: str) -> None:
         self.connections: dict[str, Connection] = {}  # by host, including the origin
@@ -145,6 +146,7 @@ class Group:
 def connect(api_socket: str, selection: Selection, *, optional: bool = False) -> Iterator[Group]:
     """Connect to the project's hosts. With ``optional``, skip unreachable ones. Raises Failed."""
     with start(api_socket) as group:
+        group.selection = selection
         group.source = group.origin.call(read_project, selection, os.getcwd(), user_environment())
         group.connect_others(optional=optional)
         yield group

@@ -1,0 +1,175 @@
+"""Chooses the revision to roll back to, and refuses to replace a file that another program has renewed."""
+
+import os
+from collections.abc import Collection
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from meshctl.compose.deploy import conflicts, snapshots
+from meshctl.compose.deploy.snapshots import Snapshot
+from meshctl.compose.files import history, inputfiles, inputmounts, manifest
+from meshctl.compose.files.inputs import Inputs, add_mount
+from meshctl.compose.files.selection import Selection
+from meshctl.compose.model import placement, revision
+from meshctl.compose.model.data import refusal
+from meshctl.compose.model.placement import format_names
+from meshctl.compose.model.revision import History, Revision
+from meshctl.compose.remote import hosts
+from meshctl.compose.remote.hosts import Group, Source
+from meshctl.compose.remote.session import Session, operation
+from meshctl.report import note, warn
+
+PEM = b"-----BEGIN "  # starts a certificate or key
+
+
+class Choice(NamedTuple):
+    """The options of `rollback`."""
+
+    number: int | None
+    keep_placement: bool
+    keep: tuple[str, ...]
+    overwrite: tuple[str, ...]
+
+
+class Restored(NamedTuple):
+    """The revision that a rollback deploys."""
+
+    number: int | None  # as the user has given it
+    target: Revision
+    source: Source
+    inputs: Inputs
+
+
+def restore(group: Group, selection: Selection, choice: Choice) -> Restored:
+    """Connect to the hosts of the revision to roll back to. Raises Failed."""
+    name, folder = group.origin.call(hosts.find_project, selection, os.getcwd(), hosts.user_environment())
+    restored = group.origin.call(load_revision, name, folder, choice)
+    group.source = restored.source
+    group.connect_others(optional=False)
+    target = restored.target
+    if target.jobs_since:
+        warn(
+            f"the job {format_names(target.jobs_since)} has run since revision {target.number}; "
+            "its changes to your data stay, and the old version must work with them"
+        )
+    return restored
+
+
+def choose(project: str, kept: History, number: int | None) -> Revision:
+    """Return the revision with a number, or else the one that has failed to be replaced. Raises Failed."""
+    if not kept:
+        raise refusal(
+            f"this host has no revision of {project}", "meshctl compose ps shows the hosts that have one"
+        )
+    latest = kept[-1]
+    if number is not None:
+        target = next((each for each in kept if each.number == number), None)
+        what = f"{project} has no revision {number}"
+    else:
+        target = revision.rollback_target(kept)
+        what = f"{project} has no earlier good revision"
+        if latest.is_complete:  # the command that has failed may have changed nothing
+            what = f"revision {latest.number} is complete, so there is no failed deployment to undo"
+        elif latest.restores:
+            what = f"revision {latest.number} is an incomplete rollback to revision {latest.restores}"
+    if not target:
+        listed = ", ".join(f"{each.number}{'' if each.is_complete else ' (failed)'}" for each in kept)
+        raise refusal(what, f"to deploy a kept revision, add its number: {listed}")
+    return target
+
+
+@operation
+def load_revision(session: Session, project: str, folder: Path, choice: Choice) -> Restored:
+    """Read a revision from this host's store, and use its project from now on."""
+    kept = history.read(project)
+    target = choose(project, kept, choice.number)
+    if not (snapshot := snapshots.read(project, target.id)):
+        others = format_names({*target.hosts, target.origin} - {session.me})
+        hint = (
+            f"run the command on a host that has had it: {others}" if others else "restore the files yourself"
+        )
+        raise refusal(f"this host lacks the files of revision {target.number}", hint)
+    if os.path.realpath(target.content.folder) != os.path.realpath(folder):
+        what = f"revision {target.number} was deployed from {target.content.folder}"
+        raise refusal(what, "run the command in that folder; if it has been renamed, give it that name again")
+    _check_unsaved_mounts(target, kept[-1], choice.keep)
+    _keep_files(snapshot, choice, {*target.fetched_since, *manifest.read(project).fetched})
+    note(f"rolling back to revision {target.number}")
+    source, inputs = _with_current_placement(session, snapshot) if choice.keep_placement else snapshot
+    hosts.set_project(session, source)
+    return Restored(choice.number, target, source, inputs)
+
+
+def _check_unsaved_mounts(target: Revision, latest: Revision, keep: Collection[str]) -> None:
+    """Raise Failed if the target lacks a mount's files, because the mount was not yet copied."""
+    folder = target.content.folder
+    paths = {name: os.path.normpath(Path(folder, name)) for name in target.content.mounts}
+    for each in keep:
+        if not any(
+            Path(path).is_relative_to(os.path.normpath(Path(folder, each))) for path in paths.values()
+        ):
+            hint = f"choose from: {format_names(paths)}" if paths else "remove it"
+            raise refusal(f"--keep {each} names no mount of revision {target.number}", hint)
+    unsaved = (
+        paths[name]
+        for name, kind in target.content.mounts.items()
+        if kind != inputmounts.COPIED == latest.content.mounts.get(name)
+    )
+    if names := conflicts.unconfirmed(unsaved, folder, keep):
+        raise refusal(
+            f"revision {target.number} has no copy of {format_names(names)}",
+            f"restore the files yourself if they should change, and add: {conflicts.flags(names, '--keep')}",
+        )
+
+
+def _keep_files(snapshot: Snapshot, choice: Choice, fetched: Collection[str]) -> None:
+    """Take today's version of the mounts in --keep. Raises Failed if another one may have been renewed."""
+    source, inputs = snapshot
+    folder = Path(inputs.folder)
+    before = inputs.digests()
+    outside = (each for each in inputs.compose_reads if folder not in Path(each).parents)
+    unsure = {each for each in outside if inputfiles.read_digest(Path(each), folder) != before[each]}
+    single: dict[str, set[str]] = {}  # the services of each changed mount of one file
+    copied = msgspec.structs.replace(source.placement, copy=(*inputs.mounts,))
+    for mount in inputmounts.find(source.project, copied):
+        path = str(mount.path)
+        now = Inputs(inputs.folder)
+        if path in inputs.mounts:
+            add_mount(now, mount)
+        changed = {key: now.files[key] for key, digest in now.digests().items() if digest != before.get(key)}
+        for key, each in changed.items():
+            is_private = key in inputs.secrets | now.secrets or each.content.startswith(PEM)
+            if is_private or each.is_rewritable or key in fetched or folder not in Path(key).parents:
+                unsure.add(path)
+        if changed and not mount.path.is_dir():
+            single[path] = mount.store.users
+        if now.files and not conflicts.unconfirmed([path], inputs.folder, choice.keep):
+            root = mount.contents[0]
+            others = {key: each for key, each in inputs.files.items() if not Path(key).is_relative_to(root)}
+            inputs.files = now.files | others | changed
+            inputs.secrets |= now.secrets
+    # A key and its certificate may be mounted separately, and must not end up with different versions.
+    paired = {user for path in unsure for user in single.get(path, ())}
+    unsure.update(path for path, users in single.items() if users & paired)
+    if names := conflicts.unconfirmed(unsure, inputs.folder, (*choice.keep, *choice.overwrite)):
+        raise refusal(
+            f"{format_names(names)} has changed since that revision, and another program may have renewed it",
+            f"to leave a mount as it is, add: {conflicts.flags_for('--keep', names)}",
+            f"to roll it back too, add: {conflicts.flags(names)}",
+        )
+
+
+def _with_current_placement(session: Session, snapshot: Snapshot) -> Snapshot:
+    source, inputs = snapshot
+    path = source.project.folder / placement.FILE
+    now = placement.read(path, session.me)
+    old = source.placement
+    if (now.per_host, now.copy, now.data) != (old.per_host, old.copy, old.data):
+        what = "the placement now gives the mounts other classes"
+        raise refusal(what, "restore per_host, copy and data in it, or omit --keep-placement")
+    for each in {path, path.resolve()}:
+        if (entry := inputfiles.read(each, source.project.folder)) and str(each) in inputs.files:
+            inputs.files[str(each)] = entry
+    return Snapshot(source._replace(placement=now), inputs)
