@@ -350,7 +350,7 @@ class Distribution:
         """Warn of the newer images that other hosts than the origin have."""
         for host in sorted(final.keys() - {self.origin}) if not self.request.is_rollback else ():
             if self.keeps_own_tag(host, final[host]) and self.copies[host].created >= final[host].created:
-                yield f"{host} has a newer {self.need.image}, which is not used; to update, add --pull or --build"
+                yield f"{host} has a newer {self.need.image}, which is not used"
 
 
 def _docker_architecture(machine: str) -> str:
