@@ -217,7 +217,7 @@ def _check_volume_options(store: data.DataMount, config: Record) -> None:
         return
     wanted = {key: str(value).replace("$$", "$") for key, value in config.get("driver_opts", {}).items()}
     wanted["driver"] = config.get("driver", "local").removesuffix(":latest")
-    present = (found["Options"] or {}) | {"driver": found["Driver"].removesuffix(":latest")}
+    present = (found.get("Options") or {}) | {"driver": found["Driver"].removesuffix(":latest")}
     if keys := {key for key, _ in wanted.items() ^ present.items()}:  # the values may have passwords
         raise data.refusal(
             f"the {store} exists with another value of {format_names(keys)}, and Docker cannot change that",

@@ -92,6 +92,7 @@ def _replacements(
     if new := mounts.get(target):
         subpath = data.mount_settings(config, target)["subpath"]
         is_same = _is_same_store(plan, old, new) and old.mount.get("subpath", subpath) == subpath
+        is_same |= str(new.path) in plan.incoming and old.mount["source"] == new.source  # a copied mount
         is_local_data = old.host == plan.me and data.DATA_PATH.fullmatch(target)
         if not is_same and (new.source not in plan.per_host or is_local_data):
             source = PurePath(os.path.realpath(new.path) if new.path else new.source, subpath)

@@ -273,7 +273,7 @@ def read_base(session: Session) -> Base:
     base = manifest.read_base(session.project.name, folder)
     # Several projects may share the folder.
     shared = [each for each in manifest.read_all().values() if each.folder == str(folder)]
-    seen = {pair for each in (base, *shared) for pair in each.files().items()}
+    seen = {pair for each in (base, *shared) for pair in (each.files() | each.undeclared).items()}
     return Base(base, {path for path in base.digests if not os.path.lexists(path)}, seen)
 
 
@@ -295,9 +295,9 @@ def install_revision(
         inputcopies.install(inputs, session.plan, expendable, is_source=is_source)
         snapshots.write(name, current.id, Snapshot(source, inputs))
         history.write(name, kept)
-        manifest.write(
-            name, Manifest(current.id, inputs.digests(), inputs.folder, ancestors, inputs.secrets, used)
-        )
+        given = Manifest(current.id, inputs.digests(), inputs.folder, ancestors, inputs.secrets, used)
+        given.undeclared = inputs.undeclared
+        manifest.write(name, given)
     history.prune(name, kept)
 
 

@@ -40,6 +40,7 @@ class Inputs(msgspec.Struct):
     mirrored: set[str] = set()  # at and below these paths, the origin has nothing but ``files``
     per_host: set[str] = set()  # the exceptions to ``mirrored``
     placeholders: dict[str, Placeholder] = {}
+    undeclared: dict[str, str] = {}  # the digests of the writable files that may later be named in `copy`
 
     def paths(self) -> frozenset[str]:
         """Return the files and mounted folders that each host has after the installation."""
@@ -82,7 +83,7 @@ def collect(
         _add_compose_files(inputs, command, project, variables)
         for mount in inputmounts.find(project, placement):
             add_mount(inputs, mount)
-        _add_placeholders(inputs, project)
+        _add_writable_mounts(inputs, project, placement)
     except OSError as error:
         raise data.refusal(f"{error.filename} cannot be read: {os_error_text(error)}") from None
     for each in project.secrets.values():
@@ -150,7 +151,8 @@ def add_mount(inputs: Inputs, mount: InputMount) -> None:
             inputs.secrets.add(str(path))
 
 
-def _add_placeholders(inputs: Inputs, project: Project) -> None:
+def _add_writable_mounts(inputs: Inputs, project: Project, placement: Placement) -> None:
+    declared = inputmounts.named_paths(project, placement.data + placement.per_host)
     for store in data.declared_mounts(project):
         path = Path(store.path or "")
         if store.kind != "folder" or not store.written_at or inputs.classes[store.name] == inputmounts.COPIED:
@@ -161,6 +163,10 @@ def _add_placeholders(inputs: Inputs, project: Project) -> None:
             if entry and not (entry.is_folder and store.seems_to_be_a_file):
                 entry.is_rewritable = True
                 inputs.placeholders[str(path)] = Placeholder(entry, store.users)
+        elif (
+            path.is_file() and path not in declared and path.stat().st_size <= inputmounts.SIZE_MAX_MIB << 20
+        ):
+            inputs.undeclared[str(path)] = inputfiles.read_digest(path, project.folder) or ""
 
 
 def _add_path(inputs: Inputs, path: Path) -> Path:

@@ -23,9 +23,8 @@ class Manifest(msgspec.Struct):
     ancestors: list[str] = []  # the ids of the earlier revisions that this one includes
     secrets: set[str] = set()  # the paths that may be deleted only with the user's word
     mounts: set[str] = set()  # the copied mounts that this host's services use
-    fetched: dict[
-        str, tuple[str, str]
-    ] = {}  # the host and digest of each edit that `fetch` has brought since
+    fetched: dict[str, tuple[str, str]] = {}  # the host and digest of each edit that `fetch` has brought
+    undeclared: dict[str, str] = {}  # as in Inputs
     inode: int = 0  # the folder's, which a rename keeps
 
     def ids(self) -> list[str]:
@@ -47,6 +46,7 @@ class Manifest(msgspec.Struct):
             {*map(move, self.secrets)},
             {*map(move, self.mounts)},
             {move(path): edit for path, edit in self.fetched.items()},
+            {move(path): digest for path, digest in self.undeclared.items()},
         )
 
 

@@ -85,10 +85,9 @@ def _remembered_options(folder: Path, project: str | None) -> Record:
             for path in loaders:
                 options |= json.loads(path.read_text().splitlines()[1].removeprefix(OPTIONS))
         else:  # another project has the loader, or `git clean` has removed it
-            texts = (
-                each.read_text().partition(f"\n{OPTIONS}")[2] for each in STATE.glob(f"{project or '*'}.yaml")
-            )
-            (by_folder,) = (each for each in map(json.loads, filter(None, texts)) if str(folder) in each)
+            parts = (each.read_text().splitlines() for each in STATE.glob(f"{project or '*'}.yaml"))
+            lines = (each[-1].removeprefix(OPTIONS) for each in parts if each[-1].startswith(OPTIONS))
+            (by_folder,) = (each for each in map(json.loads, lines) if str(folder) in each)
             options |= by_folder[str(folder)]
     return options
 

@@ -1,74 +1,12 @@
 """`compose fetch` and `compose rollback` in situations that the generated sequences lack."""
 
-import contextlib
-import json
-
 import pytest
 
-from tests.support.deployhosts import Site
+from tests.support import deployedshop
+from tests.support.deployedshop import COMPOSE, FILES
 from tests.support.simulateddocker import Image
 
-COMPOSE = """
-services:
-  web:
-    image: web:1
-    environment: {PASSWORD: "${PASSWORD}"}
-    volumes:
-      - {type: bind, source: "./certs", target: /certs, read_only: true}
-"""
-FILES = {
-    "compose.yaml": COMPOSE,
-    "placement.toml": 'default = "host2"\n',
-    ".env": "PASSWORD=1\n",
-    "certs/cert": "old",
-    "certs/README": "",
-}
-
-
-class Shop:
-    """A project that host1 has deployed to host2."""
-
-    def __init__(self, site):
-        self.site = site
-        site.registry["web:1"] = Image.make("web")
-        self.write("host1", FILES)
-        self.run("host1", "up --all")
-
-    def path(self, host, name):
-        return self.site.hosts[host].disk / "shop" / name
-
-    def write(self, host, files):
-        for name, text in files.items():
-            self.path(host, name).parent.mkdir(parents=True, exist_ok=True)
-            self.path(host, name).write_text(text)
-
-    def run(self, host, line, status=0):
-        done = self.site.meshctl(self.site.hosts[host], "shop", *line.split())
-        assert done.status == status, done.output
-        return done.output
-
-    def deploy_password(self, password):
-        self.write("host1", {".env": f"PASSWORD={password}\n"})
-        self.run("host1", "up --all")
-
-    def password(self, host="host2"):
-        (container,) = self.site.hosts[host].docker.containers
-        return container.config["environment"]["PASSWORD"]
-
-    def forget_revisions(self):
-        """Leave only what 0.2.2161 writes."""
-        for host in ("host1", "host2"):
-            state = self.site.hosts[host].disk / "state"
-            digests = json.loads((state / "shop.inputs/manifest").read_text())["digests"]
-            for path in (*state.glob("shop.inputs/*"), state / "shop.revision.json"):
-                path.unlink()
-            (state / "shop.inputs/manifest").write_text(json.dumps({"deployment": host, "digests": digests}))
-
-
-@pytest.fixture
-def shop(tmp_path):
-    with pytest.MonkeyPatch.context() as patch, contextlib.closing(Site(tmp_path, patch)) as site:
-        yield Shop(site)
+shop = deployedshop.shop
 
 
 @pytest.mark.parametrize("has_revisions", [True, False])
@@ -128,29 +66,77 @@ def test_work_in_progress_on_an_unplaced_host_neither_blocks_a_colleague_nor_und
     shop.write("host1", {"certs/README": "a draft"})
     shop.write("host2", {".env": "PASSWORD=2\n"})
     shop.run("host2", "up --all")
-    assert "this host lacks revision 2" in shop.run("host1", "up")
+    assert "this host lacks revision 2" in shop.run("host1", "up", 1)
+    shop.run("host1", "up --overwrite .")
     assert "lacks revision 2" in shop.run("host1", "up --all", 1)
     shop.run("host1", "fetch host2")
     shop.run("host1", "up --all")
     assert (shop.path("host2", "certs/README").read_text(), shop.password()) == ("a draft", "2")
 
 
-def test_a_rollback_skips_undone_revisions_unless_one_is_named(shop):
+def test_a_complete_revision_is_undone_only_by_number_and_only_once(shop):
     for password in "23":
         shop.deploy_password(password)
-        shop.run("host1", "rollback")
-        assert shop.password() == "1"
-    assert "no earlier good revision" in shop.run("host1", "rollback", 1)
-    shop.run("host2", "rollback 2")
-    assert shop.password() == "2"
+    assert "revision 3 is complete" in shop.run("host1", "rollback", 1)
+    for _ in range(2):
+        assert "is at revision 4" in shop.run("host2", "rollback 2")
+        assert shop.password() == "2"
+
+
+@pytest.mark.parametrize("sign", ["private", "PEM", "fetched"])
+def test_a_rollback_replaces_a_renewed_file_only_on_request(shop, sign):
+    new = "-----BEGIN CERTIFICATE-----" if sign == "PEM" else "new"
+    shop.write("host2" if sign == "fetched" else "host1", {"certs/cert": new, "certs/chain": "added"})
+    shop.path("host1", "certs/cert").chmod(0o600 if sign == "private" else 0o644)
+    shop.run("host1", "fetch host2")
+    shop.deploy_password("2")
+    assert "add: --keep certs" in shop.run("host1", "rollback 1", 1)
+    assert "names no mount" in shop.run("host1", "rollback 1 --keep cert", 1)
+    shop.run("host1", "rollback 1 --keep certs")
+    kept = [shop.path("host2", f"certs/{name}").read_text() for name in ("cert", "chain")]
+    assert (shop.password(), kept) == ("1", [new, "added"])
+    shop.run("host1", "rollback 1 --overwrite certs")
+    assert shop.path("host2", "certs/cert").read_text() == "old"
+
+
+def test_a_rollback_does_not_part_a_key_from_its_certificate(shop):
+    mounts = (
+        f'      - {{type: bind, source: "./{each}", target: /{each}, read_only: true}}\n' for each in "ck"
+    )
+    shop.write("host1", {"compose.yaml": COMPOSE + "".join(mounts)})
+    for month in ("january", "april"):
+        shop.write("host1", {"c": month, "k": month})
+        shop.path("host1", "k").chmod(0o600)
+        shop.run("host1", "up --all")
+    assert "add: --keep c\n" in shop.run("host1", "rollback 2 --keep k", 1)
+
+
+def test_a_rollback_says_if_it_has_no_copy_of_a_mount(shop):
+    for setting in ("data", "copy"):
+        shop.write("host1", {"placement.toml": f'default = "host2"\n{setting} = ["./certs"]\n'})
+        shop.run("host1", "up --all")
+    assert "revision 2 has no copy of certs" in shop.run("host1", "rollback 2", 1)
+    shop.run("host1", "rollback 2 --keep certs")
+
+
+@pytest.mark.parametrize("host", ["host1", "host2"])
+@pytest.mark.parametrize("name", ["revisions", "manifest", "*.snapshot"])
+def test_a_damaged_revision_file_is_an_error(shop, host, name):
+    (path,) = shop.site.hosts[host].disk.glob(f"state/shop.inputs/{name}")
+    path.write_bytes(path.read_bytes()[:-9])
+    for line in ("up --all", "rollback 1"):
+        assert f"{path.name} is damaged" in shop.run("host1", line, 1)
+    (path,) = shop.site.hosts[host].disk.glob(f"state/shop.inputs/{name}")
+    path.unlink()
+    shop.deploy_password("1")
 
 
 def test_a_rollback_can_go_on_without_a_host_that_is_down(shop):
     shop.site.hosts["host2"].is_up = False
     shop.write("host1", {"placement.toml": 'default = "host3"\n'})
     shop.deploy_password("2")
-    assert "--keep-placement" in shop.run("host1", "rollback", 1)
-    shop.run("host1", "rollback --keep-placement")
+    assert "--keep-placement" in shop.run("host1", "rollback 1", 1)
+    shop.run("host1", "rollback 1 --keep-placement")
     assert shop.password("host3") == "1"
 
 

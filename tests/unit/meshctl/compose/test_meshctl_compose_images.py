@@ -21,6 +21,7 @@ ARM = OLD._replace(digest="arm", architecture="arm64")
 def distribution(config, *, hosts="b c", context=True, running=(), kept=(), request=None, **given):
     """``given`` has the options, and the image to which the name leads on each host."""
     request = (request or Request())._replace(build=given.get("build", False), pull=given.get("pull"))
+    request = request._replace(**{key: {"shop-api"} for key in ("use", "keep", "rebuilt") if key in given})
     project = Project("shop", Path(), {"api": config}, {}, {}, frozenset())
     services = {host: ["api"] for host in hosts.split()}
     (need,) = list_needs(project, services, build=request.build, pull=request.pull)
@@ -48,12 +49,10 @@ def steps(config, **given):
 
 def chosen(config, **given):
     found = distribution(config, **given)
-    return " ".join(found.choice(host).digest for host in found.need.hosts)
-
-
-def warnings(config, **given):
-    found = distribution(config, **given)
-    return " ".join(found.warnings({host: found.choice(host) for host in found.need.hosts}))
+    assert all(each.action == "receive" for each in found.steps())
+    final = {host: found.choice(host) for host in found.need.hosts}
+    found.check(final)
+    return " ".join(each.digest for each in final.values())
 
 
 def test_a_missing_image_is_built_once_even_if_the_origin_does_not_run_it():
@@ -80,10 +79,11 @@ def test_an_origin_without_the_dockerfile_refuses_only_a_build():
 
 
 @pytest.mark.parametrize("config", [BUILT, NAMED])
-def test_a_first_deployment_takes_the_newest_image(config):
+def test_a_first_deployment_takes_the_origins_image_whatever_its_date(config):
     assert steps(config, a=NEW, b=NEW, c=OLD) == "c receive from a"
-    assert warnings(config, a=NEW, b=NEW, c=OLD) == ""
-    assert steps(config, a=OLD, b=NEW) == "c receive from b"
+    assert steps(config, a=OLD, b=NEW) == "b receive from a, c receive from a"
+    with pytest.raises(Failed, match="b, c have different images"):
+        chosen(config, b=OLD, c=NEW)
 
 
 def test_a_build_wins_even_if_the_cache_gives_it_an_old_date():
@@ -92,27 +92,44 @@ def test_a_build_wins_even_if_the_cache_gives_it_an_old_date():
 
 def test_an_uninvolved_hosts_newer_image_is_not_used():
     assert chosen(BUILT, hosts="b", b=OLD, c=NEW) == "old"
-    assert chosen(NAMED, hosts="b", a=PULLED_NEW, b=PULLED_OLD) == "old"
 
 
 @pytest.mark.parametrize("config", [BUILT, NAMED])
-@pytest.mark.parametrize("host", "abc")
-def test_a_service_keeps_its_image_when_a_tag_moves(config, host):
+@pytest.mark.parametrize("host", "bc")
+def test_a_service_keeps_its_image_when_another_hosts_tag_moves(config, host):
     given = {"running": {"b": OLD}, host: NEW}
     assert steps(config, **given) == "c receive from b"
     assert chosen(config, **given) == "old old"
-    option = "--build" if config is BUILT or host == "a" else "--pull"
-    assert (
-        warnings(config, **given)
-        == f"{host} has a newer shop-api, which is not used; to update api, add {option}"
-    )
-    assert distribution(config, **given).keeps_own_tag(host, OLD)
+    found = distribution(config, **given)
+    assert [*found.warnings({host: OLD})] == [f"{host} has a newer shop-api, which is not used"]
+    assert found.keeps_own_tag(host, OLD)
 
 
-def test_build_deploys_a_newer_image_that_was_made_by_hand_but_no_pulled_or_older_one():
+@pytest.mark.parametrize("config", [BUILT, NAMED])
+@pytest.mark.parametrize(("own", "running"), [(NEW, OLD), (OLD, NEW), (PULLED_NEW, PULLED_OLD)])
+def test_the_user_chooses_when_the_origins_tag_moves(config, own, running):
+    given = {"hosts": "b", "a": own, "running": {"b": running}}
+    with pytest.raises(Failed, match="a has another shop-api"):
+        chosen(config, request=Request(seen={"shop-api": running.digest}, known={own.digest}), **given)
+    assert chosen(config, use=True, **given) == own.digest
+    assert chosen(config, keep=True, build=True, pull="always", **given) == running.digest
+    assert chosen(config, request=Request(seen={"shop-api": own.digest}), **given) == running.digest
+
+
+def test_build_deploys_an_image_that_was_just_made_by_hand_but_no_pulled_or_forgotten_one():
     assert chosen(NAMED, build=True, a=NEW, running={"b": OLD}) == "new new"
-    assert chosen(NAMED, build=True, a=PULLED_NEW, running={"b": OLD}) == "old old"
-    assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}) == "new new"
+    assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}) == "old old"
+    for own, request in ((PULLED_OLD, Request()), (OLD, Request(seen={"shop-api": "old"}))):
+        with pytest.raises(Failed, match="a has another shop-api"):
+            chosen(NAMED, build=True, a=own, running={"b": NEW}, request=request)
+
+
+def test_a_changed_build_section_needs_a_build():
+    given = {"hosts": "a", "a": OLD, "running": {"a": OLD}, "rebuilt": True}
+    with pytest.raises(Failed, match="the `build` section of api has changed"):
+        steps(BUILT, **given)
+    assert steps(BUILT, build=True, **given) == "a build"
+    assert steps(BUILT, keep=True, **given) == ""
 
 
 def test_an_update_on_the_services_own_host_is_not_undone():
@@ -125,20 +142,14 @@ def test_an_update_on_the_services_own_host_is_not_undone():
 def test_only_a_revision_decides_between_replicas_that_differ():
     given = {"b": OLD, "c": NEW, "running": {"b": OLD, "c": NEW}}
     assert chosen(BUILT, request=recording(OLD), **given) == "old old"
-    with pytest.raises(Failed, match="the replicas of api on b, c have different images"):
-        distribution(BUILT, **given).check_replicas({"b": OLD, "c": NEW})
-    assert chosen(BUILT, **given) == "old new"
+    with pytest.raises(Failed, match="b, c have different images"):
+        chosen(BUILT, **given)
     assert chosen(NAMED, a=NEW, build=True, **given) == "new new"
-    assert chosen(NAMED, pull="always", **given) == "new new"
+    assert steps(NAMED, pull="always", **given) == "b pull, c pull"
 
 
-def test_different_services_and_architectures_may_have_different_images_of_one_name():
-    distribution(NAMED, hosts="b pi").check_replicas({"b": OLD, "pi": ARM})
-    project = Project("shop", Path(), {"api": NAMED, "job": NAMED}, {}, {}, frozenset())
-    (need,) = list_needs(project, {"a": ["api"], "b": ["job"]}, build=False, pull=None)
-    found = Distribution(need, "a", dict.fromkeys("ab", Inventory("x86_64", {}, [])), Request())
-    found.check_replicas({"a": OLD, "b": NEW})
-    assert "a, b have different images" in next(found.warnings({"a": OLD, "b": NEW}))
+def test_different_architectures_may_have_different_images_of_one_name():
+    assert chosen(NAMED, hosts="b pi", b=OLD, pi=ARM) == "old arm"
 
 
 def test_the_images_of_hooks_and_image_volumes_go_to_their_services_hosts():
@@ -175,18 +186,14 @@ def test_a_rollback_builds_nothing_and_needs_its_image():
 
 
 def test_a_registrys_image_is_pulled_where_it_is_missing():
-    assert steps(NAMED, a=PULLED_NEW, b=PULLED_OLD) == "c pull"
+    assert steps(NAMED, a=PULLED_OLD, b=PULLED_OLD) == "c pull"
+    assert steps(NAMED | {"pull_policy": "never"}, hosts="b", b=OLD, pull="always") == ""
     assert steps(NAMED, b=PULLED_OLD, pull="always") == "b pull, c pull"
     assert steps(NAMED | {"pull_policy": "always"}, b=PULLED_OLD, pull="missing") == "c pull"
     assert steps(NAMED | {"pull_policy": "daily"}, b=PULLED_OLD) == "b pull, c pull"
 
 
-def test_new_replicas_get_the_same_image():
-    assert steps(NAMED, b=PULLED_OLD, c=PULLED_NEW) == "b receive from c"
-    assert warnings(NAMED, hosts="b pi", b=PULLED_OLD, pi=ARM) == ""
-
-
-def test_an_image_that_is_newer_than_the_registrys_counts_as_built_by_hand():
+def test_the_origins_image_wins_over_a_pulled_one_unless_the_user_asks_for_a_pull():
     found = distribution(NAMED, hosts="b", a=PULLED_NEW, b=PULLED_OLD)
     assert found.source_for("b", fresh={"b"}) == "a"
     assert not distribution(NAMED, a=NEW, b=PULLED_OLD, pull="always").source_for("b", fresh={"b"})
@@ -204,8 +211,9 @@ def test_a_host_of_another_architecture_must_have_or_pull_the_image():
     with pytest.raises(Failed, match="for arm64, but a builds for amd64"):
         steps(BUILT, hosts="a pi", a=NEW)
     assert steps(BUILT | NAMED, hosts="a pi", a=NEW) == "pi pull"
-    assert steps(BUILT, hosts="a pi", pi=ARM, build=True) == "a build"
-    assert "may be outdated on pi" in warnings(BUILT, hosts="pi", pi=ARM, build=True)
+    with pytest.raises(Failed, match="a cannot build shop-api for pi"):
+        steps(BUILT, hosts="a pi", pi=ARM, build=True)
+    assert steps(BUILT, hosts="a pi", pi=ARM, build=True, use=True) == "a build"
 
 
 def test_the_services_platform_overrides_the_hosts_architecture():

@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from meshctl.compose.checks import differences
 from meshctl.compose.deploy import conflicts
 from meshctl.compose.files import inputcopies, inputdigests, inputmounts, inputs, manifest, override
 from meshctl.compose.files.manifest import Manifest
+from meshctl.compose.model import plan
 from meshctl.compose.model.placement import Placement
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, Project
@@ -90,7 +90,7 @@ class Hosts:
             changes = inputcopies.check(found, self.plan(), is_source=host == origin)
             lines += (str(each) for each in changes if each.changes_files)
             edits[host] = {(str(each.path), each.present.digest) for each in changes if each.discards_edit}
-        conflicts.check_edits(found, edits, (), overwrite)
+        conflicts.check_edits(found, edits, (), overwrite, "")
         for host in ("host1", "host2"):
             self.on(host)
             inputcopies.install(found, self.plan(), edits[host], is_source=host == origin)
@@ -127,21 +127,13 @@ def test_only_inputs_are_copied_with_their_modes_and_only_once(hosts):
     hosts.write("host1", {"compose.override.yml": override.MARK})
     (hosts.folder / "keys").chmod(0o710)
     (hosts.folder / "keys/db").chmod(0o400)
+    hosts.placement = Placement("host2", copy=("redis.conf",))
     hosts.mount(SITE, REDIS, "rows:/rows", "/etc/localtime:/etc/localtime:ro")
     hosts.secret("keys/db")
     assert "copy .env" in hosts.deploy()
     assert hosts.files("host2") == wanted
     assert [(hosts.folder / each).stat().st_mode & 0o777 for each in ("keys", "keys/db")] == [0o710, 0o400]
     assert hosts.deploy() == hosts.deploy("host2") == []
-
-
-def test_incoming_files_are_not_reported_as_missing(hosts):
-    hosts.write("host1", {"conf/a": ""})
-    hosts.mount(SITE)
-    incoming = hosts.collect().paths()
-    hosts.on("host2")
-    assert [*differences.plan_warnings(hosts.plan())]
-    assert not [*differences.plan_warnings(hosts.plan()._replace(incoming=incoming))]
 
 
 @pytest.mark.root
@@ -159,18 +151,16 @@ def test_a_private_mounted_file_keeps_its_uid_and_other_files_their_users_name(h
     assert [(hosts.folder / name).stat().st_uid for name in users] == [4321, 65534, 0]
 
 
-def test_deleted_inputs_are_removed_but_a_hosts_own_files_stay(hosts, capsys):
+def test_deleted_inputs_are_removed(hosts):
     hosts.write("host1", {"conf/old/a": "", "key": ""})
-    hosts.write("host2", {"conf/own": "1"})
     hosts.mount(SITE)
     hosts.secret("key")
     hosts.deploy()
     shutil.rmtree(hosts.on("host1") / "conf/old")
     (hosts.folder / "key").unlink()
     hosts.deploy()
-    assert hosts.files("host2") == {"conf/own": "1", "key": ""}, "web still needs its secret"
+    assert hosts.files("host2") == {"key": ""}, "web still needs its secret"
     assert not (hosts.folder / "conf/old").exists()
-    assert "conf/own" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("per_host", [(), ("./conf",)])
@@ -191,7 +181,7 @@ def test_a_hosts_own_env_file_in_a_per_host_folder_is_refused(hosts):
     hosts.refuses("per_host")
 
 
-@pytest.mark.parametrize("name", [".env", "compose.override.yaml", "conf/a"])
+@pytest.mark.parametrize("name", [".env", "compose.override.yaml", "conf/a", "conf/extra"])
 def test_a_hosts_own_version_is_replaced_only_on_request_and_is_backed_up(hosts, name, capsys):
     hosts.write("host1", {"conf/a": "new"})
     hosts.write("host2", {name: "own"})
@@ -203,44 +193,21 @@ def test_a_hosts_own_version_is_replaced_only_on_request_and_is_backed_up(hosts,
     assert override.inputs_folder("shop").stat().st_mode & 0o077 == 0
 
 
-@pytest.mark.parametrize(
-    ("mounts", "files", "why"),
-    [
-        ([SITE], {"conf/PG_VERSION": "17"}, "database"),
-        ([SITE], {"conf/a": "SQLite format 3\0"}, "database"),
-        ([SITE], {f"conf/{n}": "" for n in range(9)}, "more than"),
-        ([SITE], {"conf/\udcff": ""}, "not UTF-8"),
-        ([SITE, "conf/sub:/sub"], {"conf/a": ""}, "may write"),
-        ([SITE, ".:/app"], {"conf/a": ""}, "may write"),
-        (["files:/srv/uploads:ro"], {"files/a": ""}, "usually has data"),
-        ([".:/app:ro"], {"app.py": ""}, "whole folder"),
-        (["../conf:/conf:ro"], {"../conf/a": ""}, "outside"),
-    ],
-)
-def test_possible_data_is_not_copied_and_its_host_must_have_it(hosts, monkeypatch, mounts, files, why):
-    monkeypatch.setattr(inputmounts, "FILES_MAX", 5)
+def test_a_read_only_mount_is_copied_whatever_it_looks_like(hosts):
+    files = {"db/a.log": "1", "db/PG_VERSION": "17", "db/rows": "SQLite format 3\0"}
     hosts.write("host1", files)
-    hosts.mount(*mounts)
-    hosts.refuses(why)
-    hosts.placement = Placement("host1")
-    assert hosts.deploy() == ["copy compose.yaml"]
-    hosts.placement = Placement("host2")
-    hosts.write("host2", dict.fromkeys(files, "own"))
-    assert hosts.deploy() == []
-
-
-def test_a_mount_that_the_placement_declares_is_copied_whatever_it_looks_like(hosts, capsys):
-    files = {"site/a.log": "1", "redis.conf": "2"}
-    hosts.write("host1", files)
-    hosts.mount("site:/srv/data", REDIS)
-    hosts.deploy()
-    assert "web mounts ./site, which is not copied because it is writable" in capsys.readouterr().err
-    hosts.placement = Placement("host2", copy=("./site", "redis.conf"))
+    hosts.mount("db:/srv/data:ro")
     hosts.deploy()
     assert hosts.files("host2") == files
-    label = hosts.label("host1")
-    hosts.write("host1", {"redis.conf": "3"})
-    assert hosts.label("host1") != label
+
+
+def test_dockers_mount_point_in_a_writable_folder_is_no_edit(hosts):
+    hosts.write("host1", {"conf/a": "1"})
+    hosts.placement = Placement("host2", copy=("./conf",))
+    hosts.mount("conf:/conf")
+    hosts.deploy()
+    hosts.write("host2", {"conf/mounted": ""})
+    assert hosts.deploy() == []
 
 
 @pytest.mark.parametrize("mounts", [[".:/app"], ["../conf:/conf"], ["conf:/conf", "conf/rows:/rows"]])
@@ -259,27 +226,11 @@ def test_each_mount_has_one_class(hosts):
     hosts.mount(SITE, REDIS, "rows:/rows", "logs:/logs", *others)
     hosts.placement = Placement("host1", per_host=("./logs",), data=("./geo",))
     names = {
-        inputmounts.COPIED: ["./conf", "./redis.conf"],
-        inputmounts.DATA: ["./rows", "./geo", "./big"],
+        inputmounts.COPIED: ["./conf", "./big"],
+        inputmounts.DATA: ["./rows", "./geo", "./redis.conf"],
         inputmounts.OWN: ["./logs", "./absent", "/etc/localtime"],
     }
     assert hosts.collect().classes == {name: kind for kind in names for name in names[kind]}
-
-
-@pytest.mark.parametrize("change", ["grows", "becomes writable"])
-def test_a_copied_mount_becomes_data_only_if_the_placement_says_so(hosts, monkeypatch, change):
-    hosts.write("host1", {"conf/a": "1"})
-    hosts.mount(SITE)
-    before = hosts.collect().classes
-    if change == "grows":
-        monkeypatch.setattr(inputmounts, "FILES_MAX", 1)
-    else:
-        hosts.mount("conf:/conf")
-    with pytest.raises(Failed, match="has been copied so far"):
-        conflicts.check_classes(hosts.collect(), before, hosts.project, hosts.placement)
-    for key in ("copy", "data", "per_host"):
-        hosts.placement = Placement("host2", **{key: ("./conf",)})
-        conflicts.check_classes(hosts.collect(), before, hosts.project, hosts.placement)
 
 
 @pytest.mark.root
@@ -320,21 +271,6 @@ def test_a_secret_that_only_a_folder_above_the_project_protects_is_refused(monke
         hosts.refuses("all users of this host could read")
         hosts.on("host1").chmod(0o750)
         hosts.deploy()
-
-
-def test_a_file_that_its_service_rewrites_is_kept_and_a_conflict_is_refused(hosts):
-    hosts.write("host1", {"redis.conf": "1"})
-    hosts.mount(REDIS)
-    hosts.deploy()
-    label = hosts.label()
-    hosts.write("host2", {"redis.conf": "rewritten"})
-    assert hosts.label() == label
-    hosts.run_container(source="./redis.conf", target="/etc/redis.conf")
-    assert hosts.deploy() == []
-    hosts.write("host1", {"redis.conf": "2"})
-    hosts.refuses("own version of redis.conf")
-    hosts.deploy(overwrite=["redis.conf"])
-    assert hosts.files("host2") == {"redis.conf": "2"}
 
 
 def test_dockers_empty_folder_is_replaced_but_never_replaces_a_file(hosts):
@@ -403,6 +339,7 @@ def test_an_edit_during_the_deployment_stops_it_and_stays(hosts, edit):
 @pytest.mark.parametrize("name", ["conf/a", "conf/new", "key", "nginx.conf"])
 def test_the_label_is_equal_on_all_hosts_and_follows_each_input(hosts, name):
     hosts.write("host1", {"conf/a": "1", "key": "1", "nginx.conf": "1"})
+    hosts.placement = Placement("host2", copy=("nginx.conf",))
     hosts.mount(SITE, "nginx.conf:/etc/nginx/nginx.conf")
     hosts.secret("key")
     hosts.deploy()
@@ -413,16 +350,25 @@ def test_the_label_is_equal_on_all_hosts_and_follows_each_input(hosts, name):
     assert hosts.label("host2") == label
 
 
-@pytest.mark.parametrize(("started_later_s", "is_labelled"), [(5, False), (-5, True)])
-def test_an_older_container_gets_the_label_only_after_a_change(
-    hosts, monkeypatch, started_later_s, is_labelled
+@pytest.mark.parametrize("old", [None, "0123456789abcdef"])
+@pytest.mark.parametrize(
+    ("started_later_s", "target", "is_kept"),
+    [(5, "/run/secrets/key", True), (-5, "/run/secrets/key", False), (5, "/other", False)],
+)
+def test_a_container_of_an_earlier_version_keeps_its_label_until_an_input_changes(
+    hosts, monkeypatch, old, started_later_s, target, is_kept
 ):
     hosts.write("host2", {"key": "1"})
+    os.utime(hosts.folder / "key", (0, 0))
     hosts.secret("key")
+    new = hosts.label()
     hosts.run_container()
     started = datetime.fromtimestamp(
         (hosts.folder / "key").stat().st_ctime + started_later_s, UTC
     ).isoformat()
-    container = {"Config": {"Labels": {}}, "Created": started, "State": {"StartedAt": started}}
-    monkeypatch.setattr(inputdigests, "inspect", lambda *_: container)
-    assert bool(hosts.label()) == is_labelled
+    labels = {inputdigests.LABEL: old} if old else {}
+    container = {"Config": {"Labels": labels}, "Created": started, "State": {"StartedAt": started}}
+    monkeypatch.setattr(plan, "inspect", lambda *_: container | {"Mounts": [{"Destination": target}]})
+    assert hosts.label() == (old if is_kept else new)
+    labels[inputdigests.LABEL] = new.removeprefix(inputdigests.FORMAT)
+    assert hosts.label() == labels[inputdigests.LABEL]

@@ -345,7 +345,7 @@ def test_a_service_loses_its_data_only_with_the_option_that_the_refusal_names(co
     assert make({"b": config}, ON_HOST2, abandoned=[name], **known).starting() == ["b"]
 
 
-@pytest.mark.parametrize("target", ["/var/log/nginx", "/etc/nginx/nginx.conf", "/app/node_modules"])
+@pytest.mark.parametrize("target", ["/var/log/nginx", "/app/node_modules"])
 def test_mounts_without_data_may_change(target):
     assert make({"b": mounting("new", target=target)}, ON_HOST2, host2=having("./old", target=target))
     assert make({"b": mounting("old", target=target)}, ON_HOST2, host1=having("./old", target=target))
@@ -424,7 +424,6 @@ def test_an_external_bridge_may_stay_on_its_only_host_or_be_per_host():
 @pytest.mark.parametrize(
     ("config", "answers", "warning"),
     [
-        (mounting("init.sh", target="/init.sh"), {}, "./init.sh is missing"),
         ({"deploy": {"mode": "global"}}, {}, "deploy.mode of b is ignored"),
         ({"deploy": {"placement": {"constraints": ["x"]}}}, {}, "deploy.placement of b is ignored"),
         ({"deploy": {"update_config": {"order": "start-first"}}}, {}, "deploy.update_config of b is ignored"),
@@ -434,6 +433,30 @@ def test_an_external_bridge_may_stay_on_its_only_host_or_be_per_host():
 def test_what_cannot_be_honoured_gets_a_warning(config, answers, warning, capsys):
     make({"b": config}, ON_HOST2, **answers)
     assert warning in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("config", [mounting("x", target="/init.sh"), mounting("x", read_only=True)])
+def test_a_service_gets_an_empty_folder_for_its_files_only_if_the_placement_says_so(config):
+    with pytest.raises(Failed, match=r"lacks the files of \./x"):
+        make({"b": config}, ON_HOST2)
+    assert make({"b": config}, ON_HOST2, per_host=("./x",)).starting() == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("driver", "options", "keys"),
+    [
+        ("local", {"device": ":/former"}, "device"),
+        ("local", {"o": "password=1"}, "o"),
+        ("sshfs", {}, "driver"),
+    ],
+)
+def test_a_volume_that_exists_with_other_options_is_refused(monkeypatch, driver, options, keys):
+    volume = {"Driver": "local", "Options": VOLUMES["nas"]["driver_opts"]}
+    monkeypatch.setattr(checks, "inspect", lambda kind, _: volume if kind == "volume" else {})
+    assert make({"b": mounting("nas")}, ON_HOST2).starting() == ["b"]
+    volume = {"Driver": driver, "Options": volume["Options"] | options}
+    with pytest.raises(Failed, match=f"volume nas exists with another value of {keys},"):
+        make({"b": mounting("nas")}, ON_HOST2)
 
 
 def test_a_first_deployment_prints_no_warning(capsys):
@@ -449,7 +472,7 @@ def test_a_first_deployment_prints_no_warning(capsys):
         ("/data", None, True),
         ("/config", "ab", False),
         ("/config", "bb", True),
-        ("/config", None, False),
+        ("/config", None, True),
     ],
 )
 def test_a_folder_that_two_hosts_have_is_refused_if_its_data_may_differ(target, other, is_refused):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshctl.compose.deploy.revisions import Snapshot
+from meshctl.compose.deploy import snapshots
 from meshctl.compose.files import history, manifest, override
 from meshctl.compose.model import revision
 from meshctl.compose.model.project import Compose
@@ -33,10 +33,18 @@ def state(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("versions", "target"),
-    [("a", None), ("a! b", None), ("a b", 1), ("a b c! d!", 2), ("a b c! b", 1), ("a b! a!", 1)],
+    [("a", None), ("a!", None), ("a! b!", None), ("a b", None), ("a b c! d!", 2), ("a b! a!", 1)],
 )
-def test_a_rollback_chooses_the_last_complete_revision_that_changes_something(versions, target):
+def test_a_rollback_chooses_the_revision_that_a_failed_one_was_to_replace(versions, target):
     found = revision.rollback_target(deployed(*versions.split()))
+    assert (found and found.number) == target
+
+
+@pytest.mark.parametrize(("restores", "target"), [(1, None), (2, 2)])
+def test_a_failed_rollback_does_not_lead_back_to_the_revision_that_it_was_to_undo(restores, target):
+    kept = deployed("a", "b", "c!")
+    kept[-1].restores = restores
+    found = revision.rollback_target(kept)
     assert (found and found.number) == target
 
 
@@ -49,7 +57,7 @@ def test_stored_revisions_stay_readable(state):
     """Never regenerate these files: they stand for those that users have."""
     shutil.copytree(GOLDEN, state)
     (found,) = history.read("shop")
-    source, inputs = Snapshot.decode(history.read_snapshot("shop", found.id))
+    source, inputs = snapshots.read("shop", found.id)
     assert (source.variables, source.placement.copy) == ({"VERSION": "1"}, ("./conf",))
     assert inputs.files["/opt/shop/.env"].content == b"A=1"
     assert inputs.digests() == manifest.read("shop").digests == found.content.files
@@ -75,3 +83,7 @@ def test_each_project_of_a_folder_remembers_its_own_options(state, tmp_path, mon
     assert up("staging", "staging.env") == up(None) == ("staging", "staging.env")
     assert up("prod") == up(None) == ("prod",)
     assert up("staging") == ("staging", "staging.env")
+    override.remove_override_files(
+        Compose(tmp_path), "prod"
+    )  # as `git clean` does, it removes the loader too
+    assert up(None) == ("staging", "staging.env")
