@@ -268,7 +268,7 @@ networks: {default: {ipam: {config: [{subnet: 172.30.5.0/24}]}}}
 
 @pytest.mark.parametrize("hosts", [["host2"], BOTH], ids=len)
 @pytest.mark.parametrize("how", ["all", "each"])
-def test_a_renamed_service_gets_its_published_port_with_remove_orphans(first, folders, hosts, how):
+def test_a_renamed_service_gets_its_published_port(first, folders, hosts, how):
     server = "{<<: *server, environment: {SAYS: NAME}, ports: ['8080:80']}"
     write_project(first, f"services: {{old: {server}, dropped: *server}}", old=hosts)
     first(UP)
@@ -276,11 +276,11 @@ def test_a_renamed_service_gets_its_published_port_with_remove_orphans(first, fo
     up = UP if how == "all" else composefolders.UP
     for each in typed_in:
         write_project(each, f"services: {{new: {server.replace('NAME', 'new')}}}", new=hosts)
-    said = (first if how == "all" else folders[1]).refuses(up)
-    assert "still has the port 8080/tcp of new; nothing was changed" in said
-
+    if how == "each":
+        assert "no longer has the service old" in folders[1].refuses(up)
+        up += " --remove-orphans"
     for each in typed_in:
-        each(f"{up} --remove-orphans")
+        each(up)
     assert {name for each in folders for name in each.containers()} == {"new"}
     assert first("busybox wget -qO- 192.0.2.2:8080") == "new"
     assert "old" not in [each["name"] for each in first.host.get("services")]
@@ -320,7 +320,7 @@ services:
     assert reported(said, "api") == {"host2": "previous", "host3": "new"}
     assert folders[1].containers() == before
 
-    assert "--recreate web" in first(UP)
+    assert "--recreate web" in first(f"{UP} --unset VERSION")
     assert not folders[1].containers()
     first.inside("web", "wget -qO- api")
 
@@ -365,7 +365,7 @@ def test_a_member_with_an_earlier_release_is_refused_only_as_a_host_of_the_proje
         assert "refused" in first.refuses("busybox wget -qO- 192.0.2.3:8080")
 
 
-def test_a_project_of_the_last_release_is_adopted_and_can_return_to_it(lab, first, folders):
+def test_a_project_without_revisions_is_adopted_and_can_return_to_it(lab, first, folders):
     second = folders[1]
     services = (
         "services: {web: {<<: *server, environment: {SAYS: '${VERSION}'}, volumes: ['./conf:/conf:ro']}}"
@@ -387,7 +387,7 @@ def test_a_project_of_the_last_release_is_adopted_and_can_return_to_it(lab, firs
         first(f"/usr/local/bin/{UP}")
     running = [each.containers() for each in folders]
     with released([second]):
-        assert re.search("host2 is incompatible.* protocol 1, not 2", first.refuses(UP))
+        assert re.search("host2 is incompatible.* protocol 1, not 3", first.refuses(UP))
     assert "is at revision 1" in first(UP)
     assert [each.containers() for each in folders] == running
 

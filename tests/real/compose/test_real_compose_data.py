@@ -137,7 +137,7 @@ def test_a_copy_outside_the_clusters_networks_is_reported_until_the_project_is_f
 @pytest.mark.parametrize(
     ("mount", "mishap", "reason"),
     [
-        ("${ROWS}/run/rows:/data", "unset ROWS", r'(?s)"ROWS" variable is not set.*would now get /run/rows'),
+        ("${ROWS:-}/run/rows:/data", "unset ROWS", "would now get /run/rows"),
         ("db:/data", "docker compose down -v", "now missing"),
         ("./rows:/data", "docker compose stop && rm rows/*", "now empty"),
         ("db:/data", "meshctl compose down && export COMPOSE_PROJECT_NAME=other", "would not get that data"),

@@ -129,7 +129,7 @@ def test_the_forecast_covers_a_takeover_a_move_and_files_on_the_origin(folders):
     one("echo 2 >conf/a")
     check(folders, one, ALL, {"host1 api": "recreate", "host1 sidecar": "recreate"})
     one(f"echo 'ENV A=1' >>Dockerfile; {ALL} --build")
-    check(folders, one, "meshctl compose rollback", {"host2 worker": "recreate"})
+    check(folders, one, "meshctl compose rollback 2", {"host2 worker": "recreate"})
     check(folders, one, f"{ALL} --recreate db", {"host1 db": "recreate", "host2 worker": "restart"})
     one("cp -r conf same; rm -r conf; mv same conf")
     assert "recreate api: a mounted file or folder was replaced" in one(f"{ALL} --dry-run")

@@ -100,7 +100,8 @@ def test_an_image_is_built_once_and_sent_only_when_it_changes(folders, builder):
     assert [each.containers() for each in others] == running
 
     origin(f"docker tag {image} previous; echo 2 >version; {ALL} --build")
-    origin(f"docker tag previous {image}; {ALL}")
+    assert f"has another {image}" in origin.refuses(f"docker tag previous {image}; {ALL}")
+    origin(f"{ALL} --keep-image {image} && {ALL}")
     assert versions(others) == ["2", "2"]
     assert marks(origin) == [[], []]
 
@@ -112,7 +113,7 @@ def test_a_rollback_brings_back_an_image_that_a_build_has_replaced(folders, buil
     origin(f"echo 1 >version; {ALL}; echo 2 >version; {ALL} --build")
     for each in folders:
         each("docker image prune --force")
-    origin("meshctl compose rollback")
+    origin("meshctl compose rollback 1")
     assert versions(folders) == ["1"] * 3
     running = [each.containers() for each in folders]
     folders[1](ALL)
@@ -153,11 +154,14 @@ def test_an_image_that_was_built_by_hand_is_sent(folders, builder):
     build(origin, image, 1)
     origin(ALL)
     build(origin, image, 2)
-    hint = re.search(r"has a newer .* add (--\w+)", origin(ALL))
+    option = re.search(r"--use-image \S+", origin.refuses(ALL))[0]
     assert versions(folders) == ["1"] * 3
-    origin(f"{ALL} {hint[1]}")
+    origin(f"{ALL} {option}")
     assert versions(folders) == ["2"] * 3
-    assert "the existing image is used" in origin(f"{ALL} --pull")
+    build(origin, image, 1)  # from the cache, with the former date
+    origin(f"{ALL} --build")
+    assert versions(folders) == ["1"] * 3
+    assert "cannot pull the image" in origin.refuses(f"{ALL} --pull")
     folders[1].refuses(f"docker image inspect {image}:private")
 
 
@@ -188,7 +192,8 @@ def test_a_failed_load_changes_no_container(folders):
         second(f"{in_engine} umount /run/docker-data/tmp")
     assert "host2: docker load" in said
     assert versions(folders) == ["1"] * 3
-    origin(ALL)
+    assert "has another" in origin.refuses(ALL)
+    origin(f"{ALL} --build")
     assert marks(origin) == [[], [], []]
 
 

@@ -45,13 +45,10 @@ services:
   content: {<<: *idle, configs: [content]}
   folder: {<<: *idle, volumes: ["./conf:/conf:ro"]}
   nginx: {<<: *idle, volumes: ["./nginx.conf:/etc/nginx/nginx.conf"]}
-  redis:
-    <<: *idle
-    command: sh -c 'sleep 1; echo rewritten >>/redis.conf; exec sleep 9999'
-    volumes: ["./redis.conf:/redis.conf"]
 secrets: {file: {file: key}, variable: {environment: SECRET}}
 configs: {content: {content: "$$a ${TEXT}"}, setting: {environment: TEXT}}
 """
+COPY = 'copy = ["./nginx.conf"]'
 EDITS = {
     "echo 2 >key; sed -i s/TEXT=1/TEXT=2/ .env": {"file", "content", "setting"},
     "rm conf/a; echo 2 >nginx.conf; sed -i s/hunter/other/ .env": {"folder", "nginx", "variable"},
@@ -61,7 +58,7 @@ EDITS = {
 def write_configured_project(folder):
     write([folder], "compose.yaml", HEAD + CONFIGURED)
     write([folder], ".env", "SECRET='hunter$2'\nTEXT=1\n")
-    folder("mkdir conf; echo 1 | tee key conf/a conf/b nginx.conf redis.conf")
+    folder("mkdir conf; echo 1 | tee key conf/a conf/b nginx.conf")
 
 
 def recreated(folder, typed_in, line):
@@ -96,7 +93,7 @@ def test_a_modular_project_runs_on_an_empty_host_and_can_be_deployed_from_there(
 def test_a_changed_input_recreates_only_its_service(folders):
     one, two, _ = folders
     write_configured_project(one)
-    write([one], "placement.toml", 'default = "host2"')
+    write([one], "placement.toml", f'default = "host2"\n{COPY}')
     two("mkdir nginx.conf; echo SECRET=old >.env")
     assert "own version of .env" in one.refuses(ALL)
     assert "is saved as" in one(f"{ALL} --overwrite .env")
@@ -107,20 +104,18 @@ def test_a_changed_input_recreates_only_its_service(folders):
     assert two.inside("nginx", "cat /etc/nginx/nginx.conf") == "2"
     assert recreated(two, two, UP) == set()
     assert "compose.inputs" not in two.run("meshctl status").stdout
-    assert "host2 has its own version of redis.conf" in one.refuses(f"echo 2 >redis.conf; {ALL}")
-    assert "rewritten" in two("cat redis.conf")
 
 
 def test_local_up_keeps_containers_without_the_label_until_their_inputs_change(folders):
     one = folders[0]
     write_configured_project(one)
-    place([one])
+    place([one], COPY)
     one(UP)
     part = f"/var/lib/meshd-compose/{one.project}.yaml"
     one(f"""sed -i 's/"meshctl.compose.inputs": "[^"]*"//' {part}""")
     assert recreated(one, one, f"docker compose -f compose.yaml -f {part} up -d") == {*one.containers()}
     assert recreated(one, one, UP) == set()
-    for edit, services in (EDITS | {"sed -i s/1/2/ redis.conf": {"redis"}, "true": set()}).items():
+    for edit, services in (EDITS | {"true": set()}).items():
         assert recreated(one, one, f"{edit}; {UP}") == services
 
 
@@ -131,16 +126,16 @@ def test_data_stays_on_its_host_and_each_refusals_hint_works(folders):
       web: {<<: *idle, secrets: [id], volumes: [./site:/site, "./geo:/geo:ro"]}
     """
     write([one], "compose.yaml", HEAD + "secrets: {id: {file: host.key}}\n" + services)
-    one("mkdir rows site geo; touch rows/1 site/index.html; truncate -s 20M geo/map; echo 1 >host.key")
+    one("mkdir rows site geo; touch rows/1 site/index.html; truncate -s 300M geo/map; echo 1 >host.key")
     one("docker compose up -d")
     place([one], 'per_host = ["./host.key"]', web=["host1", "host2"])
-    assert ":ro" in one.refuses(ALL)
-    one("sed -i s,:/site,:/site:ro, compose.yaml")
+    said = one.refuses(ALL)
+    assert 'copy = ["./site"]' in said
+    assert 'per_host = ["./host.key", "./site", "./geo"]' in said
+    place([one], 'per_host = ["./host.key", "./geo"]', 'copy = ["./site"]', web=["host1", "host2"])
     assert "host.key" in one.refuses(ALL)
+    assert two("ls -A") == ""
     two("echo 2 >host.key")
-    assert "copy it here yourself" in one.refuses(ALL)
-    assert two("ls -A") == "host.key"
-    two("mkdir geo; truncate -s 20M geo/map")
     one(ALL)
     assert two.inside("web", "echo $(cat /run/secrets/id) /site/*") == "2 /site/index.html"
     two("test ! -e rows")

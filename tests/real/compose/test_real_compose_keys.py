@@ -56,12 +56,12 @@ def test_the_images_of_hooks_and_volumes_are_sent_updated_and_rolled_back(folder
     running = second.containers()
     build(origin, "tools", 2)
     build(origin, "seed", 2)
-    assert "to update app, add --build" in origin(ALL)
+    assert "than the one that app runs" in origin.refuses(ALL)
     assert second.containers() == running
     assert "recreate app: its image volume may change" in origin(f"{ALL} --build --dry-run")
     origin(f"{ALL} --build")
     assert second.inside("app", "cat /data/tools /data/seed").split() == ["2", "2"]
-    origin("meshctl compose rollback")
+    origin("meshctl compose rollback 1")
     assert second.inside("app", "cat /data/tools /data/seed").split() == ["1", "1"]
 
 

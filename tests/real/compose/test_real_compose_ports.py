@@ -111,12 +111,12 @@ def test_an_upgrade_and_a_rollback_cut_off_no_entry_host(lab, first, folders):
             first(f"VERSION=1 {UP}")
         assert "would close on host3" in first.refuses(f"VERSION=1 {UP}")
         place([first], 'balance.web = "publish-on=host3"', web=BOTH)
-        assert "host3 runs an earlier version" in first.refuses(UP)
+        assert "host3 runs an earlier version" in first.refuses(f"VERSION=1 {UP}")
     with never_failing(first, folders[2].host.address):
         first(f"VERSION=2 {UP}")
-        assert "stays open on host3" in first("meshctl compose rollback")
+        assert "stays open on host3" in first("meshctl compose rollback 1")
     assert first.inside("web", "echo $VERSION") == "1"
-    assert "would close on host3" in first.refuses(UP)
+    assert "would close on host3" in first.refuses(f"VERSION=1 {UP}")
 
 
 def test_an_earlier_release_opens_no_port_of_other_hosts(lab, first, folders):

@@ -47,7 +47,7 @@ def test_a_rollback_restores_files_and_variables_but_no_data(folders):
     write([one], "conf/a", "1")
     assert "no revision" in one.refuses(ROLLBACK)
     one(f"VERSION=1 {ALL}")
-    assert "no earlier good revision" in one.refuses(ROLLBACK)
+    assert "no failed deployment to undo" in one.refuses(ROLLBACK)
 
     for version in "23":  # the only container crashes, and then the job fails
         one(f"echo {version} | tee conf/a >conf/b; echo '# more' >>compose.yaml")
@@ -61,7 +61,7 @@ def test_a_rollback_restores_files_and_variables_but_no_data(folders):
         assert one("cat conf/*") == "1"
     assert inside(two, "cat /data/runs").split() == ["1", "2", "3"]
     assert {each["revision"] for each in json.loads(one("meshctl compose ps --json 2>/dev/null"))} == {5}
-    assert "no earlier good revision" in two.refuses(ROLLBACK)
+    assert "no failed deployment to undo" in two.refuses(ROLLBACK)
     assert three("ls -A") == ""
     assert two.run("su nobody -s /bin/sh -c 'grep -rs PASSWORD /var/lib/meshd-compose'").stdout == ""
 
@@ -97,9 +97,8 @@ def test_a_host_that_leaves_gets_no_secret_and_keeps_no_edit_back(folders):
     one, two, three = folders
     write_project(one, APP % "./users.yml:/users.yml")
     write([one], "users.yml", "ann")
-    one(ALL)
+    one(f"echo 'copy = [\"./users.yml\"]' >>placement.toml; {ALL}")
     inside(two, "echo bob >/users.yml")
-    one(ALL)
     one("sed -i s/host2/host3/ placement.toml; echo PASSWORD=rotated >.env")
     assert "host2 has its own version of users.yml" in one.refuses(ALL)
     one("meshctl compose down --all")
