@@ -70,7 +70,7 @@ def test_a_command_gets_its_arguments_and_streams_on_any_host(lab, shop, folders
         assert shop.run(in_terminal(f"{run} -T api test -t 1")).returncode == 1
     db = folders[1].containers()["db"]
     assert folders[2](as_deploy(f"{EXEC} -p {shop.project} db hostname")) == db
-    assert shop(f"MESHD_LAB_HOST={shop.host.dir} {EXEC} -p {shop.project} db hostname") == db
+    assert shop(f"cd /; MESHD_LAB_HOST={shop.host.dir} {EXEC} -p {shop.project} db hostname") == db
     assert shop(f"timeout --preserve-status 10 {EXEC} db sleep 999; echo $?") == "130"
 
 
