@@ -40,6 +40,8 @@ class Replica(NamedTuple):
 @click.argument("command", metavar="COMMAND [ARG]...", nargs=-1, required=True)
 @click.option("--host", type=WORD, metavar="HOST", help="Use a container on this host.")
 @click.option("--index", type=click.IntRange(1), metavar="N", help="Use the container whose name ends in -N.")
+@click.option("-i", "--interactive", is_flag=True, help="Pass on standard input. This is the default.")
+@click.option("-t", "--tty", is_flag=True, help="Allocate a terminal if you are in one. This is the default.")
 @click.option("-T", "--no-tty", is_flag=True, help="Do not allocate a terminal.")
 @click.option("-u", "--user", metavar="USER", help="Run the command as this user.")
 @click.option("-w", "--workdir", metavar="PATH", help="Run the command in this folder.")

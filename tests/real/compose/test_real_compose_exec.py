@@ -74,6 +74,13 @@ def test_a_command_gets_its_arguments_and_streams_on_any_host(lab, shop, folders
     assert shop(f"timeout --preserve-status 10 {EXEC} db sleep 999; echo $?") == "130"
 
 
+def test_the_options_i_and_t_change_nothing_as_in_compose(shop):
+    for program in ("docker compose exec", EXEC):
+        assert shop(f"echo data | {program} -it api cat") == "data"
+        assert shop.run(in_terminal(f"{program} -ti api test -t 0")).returncode == 0
+        assert shop.run(in_terminal(f"{program} --interactive --tty -T api test -t 0")).returncode == 1
+
+
 def test_a_sudo_password_and_a_login_script_leave_the_data_alone(shop, folders):
     rule = f"/etc/sudoers.d/{openssh.USER}"
     script = f"{openssh.HOME}/.ssh/rc"
