@@ -1,15 +1,19 @@
 """``meshctl compose exec``."""
 
 import os
+import re
 import shlex
 import signal
+import subprocess
+import tempfile
+import threading
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
 
 from meshctl.compose.files.selection import Selection, project_options
-from meshctl.compose.local import interrupts
 from meshctl.compose.model import placement, survey
 from meshctl.compose.model.placement import Placement, format_names, require_known_names
 from meshctl.compose.model.survey import Survey
@@ -24,6 +28,12 @@ from meshctl.params import WORD
 
 # This sudo asks for a password on the terminal, never on standard input.
 AS_ROOT = ("sh", "-c", '[ "$(id -u)" = 0 ] && exec "$@"; exec sudo "$@"', "sh")
+ANY_FOLDER = Path("/opt")  # for a lab: no folder needs to be the host's own
+ENV_FILE_LINE = re.compile(rb"[^\n]{,65000}")  # Docker's --env-file has no quoting, and a limit of 64 KiB
+# The names that a shell can export, except those that may affect the docker client.
+EXPORTABLE = re.compile(
+    r"(?a)(?!(LD|GLIBC|DOCKER|OTEL|XDG|SSL_CERT)_|(GO[A-Z]+|PATH|HOME|.*_(?i:proxy))$)[A-Za-z_]\w*"
+)
 
 
 class Replica(NamedTuple):
@@ -57,48 +67,99 @@ def execute(ctx: click.Context, /, service: str, command: tuple[str, ...], **fla
     """
     if ctx.obj.output != "table":
         raise WrongUsage("exec has no output formats", "put the command's own options after SERVICE")
-    interrupts.treat_signals_as_ctrl_c()
-    exported = {name: os.fsencode(value).decode(errors="replace") for name, value in os.environ.items()}
+    if flags["env"]:
+        _replace_command_line("meshctl", "compose", "exec", service, *command)
+    env_file, script = encode_variables(flags["env"])
     replica = Replica(service, flags["host"], flags["index"])
-    group = hosts.Group(ctx.obj.socket)
-    try:
-        group.connect_origin()
-        found = group.origin.call(find_container, Selection.of(ctx), os.getcwd(), exported, replica)
-    finally:
-        group.disconnect()
-    host, address, destination, container_id = found
     tty = os.isatty(0) and os.isatty(1) and not flags["no_tty"]
-    # Unlike its name, the container's id cannot match on a wrong machine.
-    docker = ["docker", "exec", "-it" if tty else "-i", *_docker_options(flags), container_id, *command]
-    if host == group.origin.name:
-        argv = [*AS_ROOT, *docker]
-    elif lab_host := lab.find_host(destination, Path("/opt")):  # no folder needs to be the host's own
-        argv = lab_host.argv(*docker)
-    elif tty:
-        argv = ssh.login_command(destination, host, address, [*AS_ROOT, *docker], tty=True)
-    else:
-        argv = ssh.remote_command(destination, host, address, ["sh", "-c", ATTACHED, "sh", *docker])
-        hint = f"check that this works: ssh -t {shlex.quote(destination)} sudo docker ps"
-        ctx.exit(Connection(host, argv, group.origin.terminal, hint).attach())
+    docker = ["docker", "exec", "-it" if tty else "-i"]
+    docker += (f"--{name}={flags[name]}" for name in ("user", "workdir") if flags[name])
+    with hosts.start(ctx.obj.socket) as group:
+        member, destination, container_id = group.origin.call(
+            find_container, Selection.of(ctx), os.getcwd(), hosts.user_environment(), replica
+        )
+        host = member["name"]
+        if flags["env"]:
+            if host != group.origin.name:
+                group.connect_members([member], {host: destination}, ANY_FOLDER, optional=False)
+            script_path = group.connections[host].call(offer_in_pipe, script)
+            env_path = group.connections[host].call(offer_in_pipe, env_file)
+            docker = ["sh", script_path, *docker, f"--env-file={env_path}"]
+        else:
+            group.disconnect()
+        docker += [container_id, *command]  # unlike its name, the id cannot match on a wrong machine
+        if host == group.origin.name:
+            argv = [*AS_ROOT, *docker]
+        elif lab_host := lab.find_host(destination, ANY_FOLDER):
+            argv = lab_host.argv(*docker)
+        elif tty:
+            argv = ssh.login_command(destination, host, member["address"], [*AS_ROOT, *docker], tty=True)
+        else:
+            attached = ["sh", "-c", ATTACHED, "sh", *docker]
+            argv = ssh.remote_command(destination, host, member["address"], attached)
+            hint = f"check that this works: ssh -t {shlex.quote(destination)} sudo docker ps"
+            ctx.exit(Connection(host, argv, group.origin.terminal, hint).attach())
+        if flags["env"]:  # the worker and its pipes last only as long as this process
+            ctx.exit(_run(argv))
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it
     os.execvp(argv[0], argv)  # noqa: S606
 
 
-def _docker_options(flags: Record) -> list[str]:
-    options = [f"--{name}={flags[name]}" for name in ("user", "workdir") if flags[name]]
-    for variable in flags["env"]:
-        if "=" in variable:
-            options.append(f"--env={variable}")
-        elif variable in os.environ:
-            options.append(f"--env={variable}={os.environ[variable]}")
-    return options
+def _replace_command_line(*words: str) -> None:
+    """Overwrite this process's arguments in the process list."""
+    start, end = map(int, Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:47])
+    with open("/proc/self/mem", "r+b", buffering=0) as memory:
+        memory.seek(start)
+        memory.write(os.fsencode("\0".join(words))[: end - start - 1].ljust(end - start, b"\0"))
+
+
+def _run(argv: list[str]) -> int:
+    child = subprocess.Popen(argv)
+    try:
+        status = child.wait()
+    finally:
+        child.terminate()  # unlike SIGKILL, this lets ssh restore the terminal
+    return status if status >= 0 else 128 - status
+
+
+def encode_variables(options: Iterable[str]) -> tuple[bytes, bytes]:
+    """Return a file for Docker's --env-file, and a script that runs its arguments. Raises WrongUsage.
+
+    The script exports the values that the file cannot hold, and the file then has only their names.
+    """
+    given = (each.partition("=") for each in options if "=" in each or each in os.environ)
+    variables = {name: value if equals else os.environ[name] for name, equals, value in given}
+    env_file = script = b""
+    for name, value in variables.items():
+        line = os.fsencode(f"{name}={value}")
+        if not re.fullmatch(r"[^\s#\ufeff]\S*", name):
+            raise WrongUsage(f"--env: {name!r} is not a valid name", "write NAME or NAME=VALUE")
+        if line.decode(errors="replace").encode() != line:
+            raise WrongUsage(f"--env: {name} is not UTF-8, which Docker requires", "encode it with base64")
+        if not ENV_FILE_LINE.fullmatch(line):
+            if not EXPORTABLE.fullmatch(name):
+                raise WrongUsage(f"--env: {name} must be one line of under 65 kB", "use another name")
+            script += os.fsencode(f"export {name}={shlex.quote(value)}\n")
+            line = name.encode()
+        env_file += line + b"\r\n"  # Docker removes one \r, which must not be the value's
+    return env_file, script + b'exec "$@"\n'
+
+
+@operation
+def offer_in_pipe(session: Session, content: bytes) -> str:
+    """Return the path of a named pipe, from which root can read ``content`` once while this worker runs."""
+    folder = session.cleanup.enter_context(tempfile.TemporaryDirectory(prefix="meshd-exec-", dir="/run"))
+    pipe = Path(folder, "pipe")
+    os.mkfifo(pipe, 0o600)
+    threading.Thread(target=pipe.write_bytes, args=(content,), daemon=True).start()
+    return str(pipe)
 
 
 @operation
 def find_container(
     session: Session, selection: Selection, folder: str, exported: dict[str, str], replica: Replica
-) -> tuple[str, str, str, str]:
-    """Return the name, address and ssh destination of a container's host, and the container's id."""
+) -> tuple[Record, str, str]:
+    """Return the member that has a container, its ssh destination, and the container's id."""
     if project := selection.name:
         path = Path(folder, selection.files[0]).parent if selection.files else Path(folder)
         path /= placement.FILE
@@ -112,7 +173,7 @@ def find_container(
     host, container = choose_container(now, placed, session.me, replica)
     members = [each for each in session.client.get("members") if each["name"] == host and not each["gone"]]
     member = max(members, key=lambda each: each["state"] == "alive")  # a replaced machine may still be listed
-    return host, member["address"], placed.ssh.get(host, host), container["id"]
+    return member, placed.ssh.get(host, host), container["id"]
 
 
 def choose_container(now: Survey, placed: Placement, me: str, replica: Replica) -> tuple[str, Record]:

@@ -1,10 +1,16 @@
 """`meshctl compose exec`, and the output of `up --all`, with the real Docker, sshd and sudo."""
 
+import os
 import shlex
 import sys
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
+from meshctl.lab.host import wait_for
 from tests.support import composefolders, openssh
 from tests.support.composefolders import as_deploy, place, write
 
@@ -81,6 +87,100 @@ def test_the_options_i_and_t_change_nothing_as_in_compose(shop):
         assert shop.run(in_terminal(f"{program} --interactive --tty -T api test -t 0")).returncode == 1
 
 
+def command_lines(folders):
+    """Return the command lines of the processes on some hosts, but not of those in their containers."""
+    hosts = {os.readlink(f"/proc/{each.host.keeper}/ns/net") for each in folders}
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if os.readlink(process / "ns/net") in hosts:
+                found.append(os.fsdecode((process / "cmdline").read_bytes()).replace("\0", " "))
+    return found
+
+
+def pipes(folders):
+    return [name for each in folders for name in each("find /run -maxdepth 1 -name 'meshd-exec-*'").split()]
+
+
+@pytest.mark.also_docker26
+def test_variables_reach_the_container_but_no_process_list_or_log(shop, folders):
+    secret = uuid.uuid4().hex
+    variables = {
+        "PW": f" {secret} '\"$HOME `id` \\ # é\r",
+        "KEY": f"\n{secret}\r\n'$(id)'\n\n",
+        "LONG": secret * 2100,
+        "EMPTY": "",
+        "a.b": secret,
+        "PATH": f"/{secret}",
+        "HOME": f"/{secret}",
+        "LD_PRELOAD": f"/{secret}.so",
+        "DOCKER_HOST": f"unix:///{secret}",
+    }
+    options = shlex.join(f"--env={name}={value}" for name, value in variables.items())
+    script = """PATH=/bin; cat /proc/$$/environ >/tmp/seen; test -t 0 || cat
+        touch /tmp/running; timeout 120 sh -c 'until rm /tmp/end 2>/dev/null; do sleep .1; done'; exit 42"""
+    # The line is in a file, so that the test's own shells have no secret among their arguments.
+    line = f'export OWN={secret}; exec {EXEC} -e OWN {options} "$@" /bin/sh -c {shlex.quote(script)}'
+    write([shop], "typed", line)
+    for each in folders[:2]:
+        each("echo 'Defaults logfile=/run/sudo.log, loglinelen=0' >/etc/sudoers.d/log")
+    plain = "sh typed {} <sent >out"
+    in_lab = f"cd /; MESHD_LAB_HOST={shop.host.dir}"  # away from the placement's ssh destination
+    cases = {
+        "root": (shop, plain.format("api")),
+        "root, terminal": (shop, in_terminal("sh typed api")),
+        "sudo": (shop, as_deploy(plain.format("api"))),
+        "sudo, terminal": (shop, in_terminal(as_deploy("sh typed api"))),
+        "lab": (folders[1], f"({in_lab} sh $OLDPWD/typed -p {shop.project} db) <sent >out"),
+        "ssh": (folders[1], as_deploy(plain.format("db"))),
+        "ssh, terminal": (folders[1], in_terminal(as_deploy("sh typed db"))),
+    }
+    exposed = {}
+    for case, (target, typed) in cases.items():
+        service = "api" if target is shop else "db"
+        inside = f"docker exec {target.containers()[service]}"
+        shop("install -m 666 /dev/null out")
+        with ThreadPoolExecutor() as pool:
+            running = pool.submit(shop.run, typed)
+            has_started = f"timeout 90 sh -c 'until {inside} rm /tmp/running; do sleep .2; done'"
+            assert target.run(has_started).returncode == 0, (case, running.result().stdout)
+            lines = command_lines(folders)
+            target(f"{inside} touch /tmp/end")
+        assert running.result().returncode == 42, (case, running.result().stdout)
+        assert any("docker exec -i" in each for each in lines), case
+        assert any(each.startswith("ssh ") for each in lines) == case.startswith("ssh"), case
+        if programs := [each.split()[0] for each in lines if secret in each]:
+            exposed[case] = programs
+        seen = bytes.fromhex(target(f"{inside} od -An -v -tx1 /tmp/seen")).decode().split("\0")
+        assert {f"{name}={value}" for name, value in [("OWN", secret), *variables.items()]} <= {*seen}, case
+        if "terminal" not in case:
+            shop("cmp sent out")
+    for each in folders[:2]:
+        log = each("rm /etc/sudoers.d/log; cat /run/sudo.log; rm /run/sudo.log")
+        assert "docker exec -i" in log
+        if secret in log:
+            exposed[each.host.name] = "sudo's log"
+    assert not exposed, str(exposed)
+    assert not pipes(folders)
+
+
+def test_a_failure_or_a_signal_leaves_no_variables_behind(shop, folders):
+    assert "A is not UTF-8" in shop.refuses(f"{EXEC} -e A=$(printf '\\377') db true")
+    assert shop.run(f"{EXEC} -e A=1 -u nobody-else db true").returncode
+    assert not pipes(folders)
+    for service, target in (("api", shop), ("db", folders[1])):
+        inside = f"docker exec {target.containers()[service]}"
+        for name, status in (("INT", 130), ("TERM", 130), ("KILL", 137)):
+            line = f"echo $$ >pid; exec {EXEC} -e A=1 {service} sh -c 'touch /tmp/running; sleep 200'"
+            shop("install -m 666 /dev/null pid")
+            with ThreadPoolExecutor() as pool:
+                running = pool.submit(shop, as_deploy(line) + " >/dev/null 2>&1; echo $?")
+                target(f"timeout 90 sh -c 'until {inside} rm /tmp/running; do sleep .2; done'")
+                shop(f"kill -{name} $(cat pid)")
+            assert running.result().endswith(str(status)), (service, name)
+            wait_for("the pipes are removed", 60, lambda: not pipes(folders))
+
+
 def test_a_sudo_password_and_a_login_script_leave_the_data_alone(shop, folders):
     rule = f"/etc/sudoers.d/{openssh.USER}"
     script = f"{openssh.HOME}/.ssh/rc"
@@ -92,6 +192,8 @@ def test_a_sudo_password_and_a_login_script_leave_the_data_alone(shop, folders):
             shop("install -m 666 /dev/null out")
             shop(in_terminal(as_deploy(f"{EXEC} {service} cat <sent >out")) + " && cmp sent out")
         shop(in_terminal(as_deploy(f"{EXEC} db test -t 0")))
+        for option in ("-t", "-T"):
+            assert "[1]" in shop(in_terminal(as_deploy(f"{EXEC} {option} -e A=1 db sh -c 'echo [$A]'")))
         said = shop.refuses(f"echo {PASSWORD} | setsid -w {EXEC} db cat")
         assert "sudo on host2 needs a password" in said
     finally:

@@ -1,11 +1,13 @@
-"""Which container `meshctl compose exec` chooses."""
+"""Which container `meshctl compose exec` chooses, and how it passes variables."""
+
+import subprocess
 
 import pytest
 
-from meshctl.compose.execute import Replica, choose_container
+from meshctl.compose.execute import Replica, choose_container, encode_variables
 from meshctl.compose.model.placement import Placement
 from meshctl.compose.model.survey import Survey
-from meshctl.errors import Failed
+from meshctl.errors import Failed, WrongUsage
 
 DOWN = {"error": "it is unreachable", "last_services": ["db"]}
 
@@ -66,3 +68,34 @@ def test_an_unrelated_project_of_the_same_name_is_not_used():
 def test_an_unknown_name_is_refused(option):
     with pytest.raises(Failed, match=f"unknown {next(iter(option))}"):
         choose([container()], **option)
+
+
+def test_the_last_value_counts_and_an_unset_name_is_skipped(monkeypatch):
+    monkeypatch.setenv("OWN", "mine")
+    monkeypatch.delenv("UNSET", raising=False)
+    env_file, script = encode_variables(["A=1\n", "OWN", "UNSET", "A=2=3", "EMPTY=", "PATH=/x"])
+    assert env_file.splitlines() == [b"A=2=3", b"OWN=mine", b"EMPTY=", b"PATH=/x"]
+    assert b"export" not in script
+
+
+@pytest.mark.parametrize("value", ["\n'$(id)' \"é\\\n\n", "x" * 70000], ids=["lines", "long"])
+def test_a_value_that_does_not_fit_the_file_is_exported(value):
+    env_file, script = encode_variables([f"GOOGLE_KEY={value}"])
+    assert env_file.splitlines() == [b"GOOGLE_KEY"]
+    shown = subprocess.check_output(["sh", "-s", "printenv", "GOOGLE_KEY"], input=script)
+    assert shown.decode() == f"{value}\n"
+
+
+@pytest.mark.parametrize(
+    "name", ["PATH", "HOME", "LD_PRELOAD", "DOCKER_HOST", "GODEBUG", "https_proxy", "a.b", "1", "é", "a;id"]
+)
+def test_several_lines_are_refused_for_a_name_that_cannot_be_exported(name):
+    with pytest.raises(WrongUsage, match="must be one line"):
+        encode_variables([f"{name}=a\nb"])
+
+
+@pytest.mark.parametrize("option", ["=secret", "#A=secret", "A B=secret", "A\nB=secret", "A=secret\udcff"])
+def test_a_variable_that_docker_would_change_is_refused_without_showing_its_value(option):
+    with pytest.raises(WrongUsage) as caught:
+        encode_variables([option])
+    assert "secret" not in caught.value.what
