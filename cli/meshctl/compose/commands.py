@@ -13,7 +13,7 @@ from meshctl.compose import execute, logs, ps
 from meshctl.compose.checks import checks, mountclasses, renames
 from meshctl.compose.deploy import conflicts, fetching, images, rollback, snapshots, steps
 from meshctl.compose.deploy.deployment import Deployment, take_down
-from meshctl.compose.files import history, inputmounts, inputs, override
+from meshctl.compose.files import inputmounts, inputs, override
 from meshctl.compose.files.selection import Selection, host_name, project_options
 from meshctl.compose.local import dryrun, interrupts, locations, lock, teardown
 from meshctl.compose.local.rollout import Rollout
@@ -155,7 +155,10 @@ def _up_options(flags: Record) -> UpOptions:
 def _up_on_all_hosts(
     invocation: Invocation, selection: Selection, options: UpOptions, *, dry_run: bool
 ) -> None:
-    with hosts.connect(invocation.socket, selection) as group:
+    with hosts.start(invocation.socket) as group:
+        if not dry_run:
+            group.origin.call(rollback.mark_attempt, override.project_folder(selection.files))
+        group.connect_project(selection)
         group.origin.call(steps.check_name, options, selection.name)
         _deploy(invocation, group, Deployment(group, options), dry_run=dry_run)
 
@@ -227,9 +230,9 @@ def _check_revision(client: Client, me: str, now: hosts.Source, given: Selection
             f"to get it, run: meshctl compose fetch {latest}",
             "to run this folder's files instead, add: --overwrite .",
         )
-    for last in [*snapshots.recent_sources(name).values()][-1:]:
+    for number, last in snapshots.recent_sources(name).items():
         now = now._replace(variables=inputs.find_variables(now.command, hosts.user_environment()))
-        conflicts.check_settings(history.read(name)[-1].number, last, now, given, options.unset)
+        conflicts.check_settings(number, last, now, given, options.unset)
 
 
 def _describe_result(project: str, host: str, services: list[str]) -> str:
@@ -272,7 +275,8 @@ def fetch(ctx: click.Context, /, host: str, overwrite: tuple[str, ...], **_: Any
     """
     with hosts.start(ctx.obj.socket) as group:
         name, lines = fetching.fetch(group, Selection.of(ctx), host, overwrite, LOCK_S)
-    ctx.obj.emit({"project": name, "steps": lines}, lambda: lines or [f"{host} has nothing new"])
+    nothing = f"{host} has nothing new in the files and mounts that were deployed to it"
+    ctx.obj.emit({"project": name, "steps": lines}, lambda: lines or [nothing])
 
 
 compose.add_command(ps.ps)

@@ -85,7 +85,9 @@ def test_a_modular_project_runs_on_an_empty_host_and_can_be_deployed_from_there(
     assert two(f"docker exec {running['worker']} {show}") == "mail"
     assert two("test ! -e dump.sql && stat -c '%U %a' .env") == "deploy 400"
     assert recreated(two, two, deploy) == set()
-    assert recreated(two, one, f"rm compose.override.yaml; {deploy}") == {"app"}
+    assert recreated(two, one, f"rm compose.override.yaml; {deploy} --overwrite compose.override.yaml") == {
+        "app"
+    }
     two("test ! -e compose.override.yaml")
 
 

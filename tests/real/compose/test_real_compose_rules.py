@@ -97,9 +97,11 @@ def test_a_service_stops_with_its_profile_and_only_when_the_user_says_so(folders
     one("meshctl compose rollback 1")
     assert two.containers().keys() == {"app", "extra"}
 
-    one(f"{ALL} --profile tools")
+    one(f"echo COMPOSE_PROFILES=tools >.env; {ALL}")
+    assert "--unset tools" in one.refuses(f"{ALL} --profile other")
     write([one], "compose.yaml", HEAD + services)
-    one(f"{ALL} --unset tools")
+    one(f"{ALL} --profile other --unset tools")
+    one(f"echo >.env; {ALL}")
     assert two.containers().keys() == {"app"}
 
     write([two], "side.yaml", f"{HEAD}services: {{side: {{<<: *idle, network_mode: none}}}}")

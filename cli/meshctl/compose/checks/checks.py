@@ -33,7 +33,7 @@ def check_options(project: Project, options: UpOptions) -> None:
     if names := sorted({*UNSET_VARIABLE.findall(" ".join(project.warnings))}):
         raise data.refusal(
             f"the project uses the variable {format_names(names)}, which is not set",
-            f"export it, or set it in .env; if it should be empty, write there: {names[0]}=",
+            "export it, or set it in .env or the --env-file; if it should be empty, write NAME= there",
         )
     for each in project.warnings:
         if each.startswith(UNREADABLE_PROFILES):

@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
+from meshctl.compose.files import override
 from meshctl.compose.files.inputedits import Edits, display_name
 from meshctl.compose.files.inputmounts import is_within
 from meshctl.compose.files.inputs import Inputs
@@ -86,12 +87,16 @@ def check_deletions(
     inputs: Inputs, base: Manifest, gone: set[str], overwrite: Collection[str], fetch: str
 ) -> None:
     """Raise Failed if a secret or a file that the project still names is ``gone`` from the origin."""
-    lost = (gone & (base.secrets | inputs.missing)) | (inputs.missing & base.files().keys())
-    if names := unconfirmed(lost, inputs.folder, overwrite):
+    overrides = {str(Path(inputs.folder, each)) for each in override.OVERRIDES}
+    lost = (gone & (base.secrets | inputs.missing | overrides)) | (inputs.missing & base.files().keys())
+    # The other hosts would go on using their copies of a mount.
+    mounts = lost & inputs.missing & {os.path.normpath(Path(inputs.folder, each)) for each in inputs.classes}
+    if names := unconfirmed(mounts, inputs.folder, ()) or unconfirmed(lost, inputs.folder, overwrite):
+        remedy = "remove its mount, or name it in per_host" if mounts else f"add: {flags(names)}"
         raise refusal(
             f"{abbreviate_names(names)} was deployed, but is now missing on this host",
             f"to get it back, run: {fetch}",
-            f"if you have deleted it on purpose, add: {flags(names)}",
+            f"if you have deleted it on purpose, {remedy}",
         )
 
 
@@ -104,21 +109,23 @@ def check_settings(number: int, last: Source, now: Source, given: Selection, uns
         if paths and paths != now.options.get(key) and not getattr(given, key):
             missing.append(flags_for(option, paths))
             hints.append(f"to use the same files, add: {missing[-1]}\nfor other files, give another {option}")
-    used = {*now.variables, *SELECTING}
+    used = {*now.variables, *SELECTING} - {*unset}
+    exported = {name: value for name, value in last.variables.items() if name in used and value is not None}
     variables = [
         name
-        for name, value in last.variables.items()
-        if name in used
-        and value is not None
-        and not now.variables.get(name)
-        and now.variables.get(name) != value
-        if name not in unset
+        for name, value in exported.items()
+        if now.variables.get(name) != value and not now.variables.get(name)
     ]
+    # A --profile also replaces those in COMPOSE_PROFILES.
     stopping = (last.project.enabled & now.project.services.keys()) - now.project.enabled
-    profiles = sorted({*last.command.profiles} - {*now.command.profiles, *unset}) if stopping else []
+    needed = (now.project.services[name].get("profiles", ()) for name in stopping)
+    is_changed = {*last.command.profiles} != {*now.command.profiles}
+    profiles = sorted({each[0] for each in needed if is_changed and each and {*unset}.isdisjoint(each)})
     if variables:
         missing.append(f"the exported variable {', '.join(variables)}")
-        hints.append("export each variable again; sudo does not pass variables on, so run meshctl without it")
+        hints.append(
+            "export each variable again; sudo passes one on only with its option --preserve-env=NAME"
+        )
     if profiles:
         missing.append(flags_for("--profile", profiles))
         hints.append(f"to keep {abbreviate_names(sorted(stopping))} running, add: {missing[-1]}")

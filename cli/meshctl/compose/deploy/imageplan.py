@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.project import Project
+from meshctl.compose.model.revision import Tag
 from meshctl.errors import Failed
 from meshctl.listing import Record
 
@@ -66,7 +67,7 @@ class Request(NamedTuple):
     is_rollback: bool = False
     behind: Set[str] = frozenset()  # the hosts that lack the latest revision
     known: Set[str] = frozenset()  # the digests of all revisions' images
-    seen: Mapping[str, str] = {}  # the digest to which each name led on the origin, at the last deployment
+    seen: Mapping[str, Tag] = {}  # the origin's tags, by name
     rebuilt: Set[str] = frozenset()  # the names of the images whose `build` section has changed
 
 
@@ -209,8 +210,15 @@ class Distribution:
         if not (own := self.copies.get(self.origin)):
             return False
         if self.need.image in self.request.seen:
-            return own.digest != self.request.seen[self.need.image]
+            return own.digest != self.request.seen[self.need.image].digest
         return own.is_local or own.digest not in self.request.known
+
+    def is_declined(self) -> bool:
+        """Return whether the user has chosen not to deploy the origin's image."""
+        is_asked = self.need.policy.must_pull or self.need.image in self.request.keep
+        return is_asked or self.request.seen.get(self.need.image) == Tag(
+            self.copies[self.origin].digest, True
+        )
 
     def _is_made_by_hand(self) -> bool:
         """Return whether --build deploys the origin's image as it is."""
@@ -337,10 +345,13 @@ class Distribution:
         if len(kinds) > len(dict(kinds)):
             what = f"{format_names(final)} have different images named {need.image}; {UNCHANGED}"
             raise Failed(what, RESTORE if request.is_rollback else f"{update}\n{use}")
-        if not own or dict(kinds).get(self.architectures[self.origin]) in (None, own.digest):
+        architecture = self.architectures[self.origin]
+        chosen = dict(kinds).get(architecture)
+        if not own or chosen in (None, own.digest) or request.is_rollback or self.is_declined():
             return
-        is_decided = request.is_rollback or need.policy.must_pull or need.image in request.keep
-        if not is_decided and (self._has_moved() or (request.build and own.is_local)):
+        # A tag that has not moved is merely outdated, if a revision has replaced its image.
+        is_recorded = chosen == request.recorded.get(need.image, {}).get(architecture)
+        if self._has_moved() or not is_recorded or (request.build and own.is_local):
             raise Failed(
                 f"{self.origin} has another {need.image} than the one that {need.service} runs; {UNCHANGED}",
                 f"{use}\nto keep the running one, add: --keep-image {need.image}",

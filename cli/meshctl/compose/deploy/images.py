@@ -20,7 +20,7 @@ from meshctl.compose.local.recreation import Reason
 from meshctl.compose.model.placement import format_names, require_known_names
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, inspect
-from meshctl.compose.model.revision import Digests
+from meshctl.compose.model.revision import Digests, Tag, Tags
 from meshctl.compose.remote.connection import Connection, on_each
 from meshctl.compose.remote.hosts import Group
 from meshctl.errors import Failed
@@ -41,7 +41,7 @@ class Images:
         require_known_names("the command", "image", request.use | request.keep, names)
         self.steps = [step for each in self._planned for step in each.steps()]
         self.digests: Digests = {}  # known after ``provide``
-        self.tags: Digests = {}  # by host and name: the digests of the tags that it has settled
+        self.tags: Tags = {}  # those that ``provide`` has moved or passed over
         self.has_changed = False  # whether a name leads to another image than before on any host
 
     def forecast(self) -> Iterator[tuple[str, str, Reason]]:
@@ -157,7 +157,9 @@ class Images:
         origin = found.origin
         if origin in found.copies:
             if not self._request.is_rollback:
-                self.tags.setdefault(origin, {})[need.image] = found.copies[origin].digest
+                self.tags.setdefault(origin, {})[need.image] = Tag(
+                    found.copies[origin].digest, found.is_declined()
+                )
             for each in final.values():  # its tag follows a rollback, even if the service runs elsewhere
                 if each.digest in found.stock[origin] and not found.keeps_own_tag(origin, each):
                     final = {origin: each} | final
@@ -167,7 +169,7 @@ class Images:
             if found.keeps_own_tag(host, chosen):
                 connections[host].call(imagestore.lend_tag, need.image)
             else:
-                self.tags.setdefault(host, {})[need.image] = chosen.digest
+                self.tags.setdefault(host, {})[need.image] = Tag(chosen.digest)
             if host not in found.copies or found.copies[host].digest != chosen.digest:
                 self.has_changed = True
                 connections[host].call(imagestore.tag_image, self._tag(chosen.digest), need.image)

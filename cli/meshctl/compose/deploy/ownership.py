@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshctl import dockercli
-from meshctl.compose.files import inputfiles, manifest, override
+from meshctl.compose.files import history, inputfiles, manifest, override
 from meshctl.compose.model.data import refusal
 from meshctl.compose.remote.connection import on_each
 from meshctl.compose.remote.hosts import Group
@@ -29,6 +29,7 @@ def find_presence(session: Session) -> Presence:
     """Describe what this host has under the project's name."""
     name = session.project.name
     folder = session.command.folder
+    history.read(name)  # a damaged one must stop `down` before any host removes a container
     form = f'--format={{{{.Label "{LABEL}.working_dir"}}}}'
     # The container of a hook has no folder.
     filters = (f"--filter=label={LABEL}={name}", f"--filter=label={LABEL}.working_dir")

@@ -21,7 +21,7 @@ from meshctl.compose.local import interrupts
 from meshctl.compose.model import revision
 from meshctl.compose.model.data import refusal
 from meshctl.compose.model.plan import UpOptions
-from meshctl.compose.model.revision import Content, Digests, History, Revision
+from meshctl.compose.model.revision import Content, Digests, History, Revision, Tags
 from meshctl.compose.remote import hosts
 from meshctl.compose.remote.connection import Connection, on_each
 from meshctl.compose.remote.hosts import Group, Source
@@ -52,7 +52,7 @@ class Revisions:
         self._manifests: dict[str, Manifest] = {}
         self._history: History = []  # the newest of any host
         self._ancestors: list[str] = []
-        self._last: Source | None = None  # the project as it was in the latest revision
+        self._builds: dict[str, set[str]] = {}  # the `build` sections that each image was last deployed with
         self._known_images: set[str] = set()
         self._is_deployed = False  # whether a host has a container on the cluster's networks
         self._holders: list[Connection] = []  # the hosts that have the new revision
@@ -98,12 +98,14 @@ class Revisions:
 
     def _check_settings(self, sources: Mapping[str, Source]) -> None:
         group = self._group
-        for each in [each for each in self._history if each.id in sources][-1:]:  # `down` deletes failed ones
-            self._last = sources[each.id]
+        for each in (each for each in self._history if each.id in sources):
+            self._builds |= sources[each.id].project.builds()
+        recent = [each for each in revision.since_complete(self._history) if each.id in sources]
+        for each in reversed(recent):
             conflicts.check_settings(
-                each.number, self._last, group.source, group.selection, self._options.unset
+                each.number, sources[each.id], group.source, group.selection, self._options.unset
             )
-        if self._is_deployed and not self._last and "." not in self._options.overwrite:
+        if self._is_deployed and not recent and "." not in self._options.overwrite:
             raise refusal(
                 f"no host has the files of revision {self._history[-1].number}, so its settings are unknown",
                 "check this command's options and variables, and add: --overwrite .",
@@ -152,7 +154,7 @@ class Revisions:
         """Raise Failed if one of the hosts' edits would be lost without the user's word."""
         keep = f"to keep it, run: {self._meshctl} fetch {{}}"
         if self._restored:
-            keep = f"to keep it, run {self._meshctl} fetch {{}}, and add --keep with the path of its mount"
+            keep = f"to keep it, run {self._meshctl} fetch {{}}; if it is mounted, then add --keep PATH"
         conflicts.check_edits(self._inputs, edits, self._base.seen, self._options.overwrite, keep)
 
     def image_request(self) -> Request:
@@ -171,24 +173,23 @@ class Revisions:
         behind = {
             host for host, each in self._manifests.items() if each.deployment and latest.id not in each.ids()
         }
-        before = self._last.project.builds() if self._last else {}
         builds = self._group.project.builds()
+        former = {*self._builds, *latest.content.images}
         return request._replace(
             recorded=latest.content.images,
             is_binding=not latest.is_complete,
             behind=behind,
             seen=latest.tags.get(self._group.origin.name, {}),
-            rebuilt={
-                image for image in builds.keys() & latest.content.images if builds[image] != before.get(image)
-            },
+            rebuilt={name for name in former & builds.keys() if builds[name] != self._builds.get(name)},
         )
 
-    def begin(self, images: Digests, tags: Digests) -> None:
+    def begin(self, images: Digests, tags: Tags) -> None:
         """Make the new revision. A deployment that changes nothing continues the latest."""
         group = self._group
         source = group.source
         project = source.project
-        settings = msgspec.json.encode((sorted(source.variables.items()), source.command.profiles))
+        modes = sorted((path, each.mode) for path, each in self._inputs.files.items() if not each.is_folder)
+        settings = msgspec.json.encode((sorted(source.variables.items()), source.command.profiles, modes))
         content = Content(
             self._inputs.folder,
             source.options,
@@ -262,8 +263,8 @@ def _last_number(kept: History) -> int:
 
 @operation
 def read_state(_session: Session, project: str) -> tuple[Manifest, History, dict[str, Source]]:
-    """Return this host's manifest and revisions, and the settings of the latest ones."""
-    return manifest.read(project), history.read(project), snapshots.recent_sources(project)
+    """Return this host's manifest and revisions, and the project as it was in each."""
+    return manifest.read(project), history.read(project), snapshots.sources(project)
 
 
 @operation
@@ -298,6 +299,7 @@ def install_revision(
         given = Manifest(current.id, inputs.digests(), inputs.folder, ancestors, inputs.secrets, used)
         given.undeclared = inputs.undeclared
         manifest.write(name, given)
+        rollback.attempt_mark(session.project.folder).unlink(missing_ok=True)
     history.prune(name, kept)
 
 

@@ -1,5 +1,6 @@
 """Chooses the revision to roll back to, and refuses to replace a file that another program has renewed."""
 
+import hashlib
 import os
 from collections.abc import Collection
 from pathlib import Path
@@ -12,6 +13,7 @@ from meshctl.compose.deploy.snapshots import Snapshot
 from meshctl.compose.files import history, inputfiles, inputmounts, manifest
 from meshctl.compose.files.inputs import Inputs, add_mount
 from meshctl.compose.files.selection import Selection
+from meshctl.compose.local import lock
 from meshctl.compose.model import placement, revision
 from meshctl.compose.model.data import refusal
 from meshctl.compose.model.placement import format_names
@@ -81,21 +83,36 @@ def choose(project: str, kept: History, number: int | None) -> Revision:
 
 
 @operation
+def mark_attempt(_session: Session, folder: Path) -> None:
+    """Record that `up --all` has started in a folder. The mark stays if it fails before it has a revision."""
+    lock.FOLDER.mkdir(mode=0o700, exist_ok=True)
+    attempt_mark(folder).touch()
+
+
+def attempt_mark(folder: Path) -> Path:
+    """Return the path of a folder's mark."""
+    return lock.FOLDER / f"{hashlib.sha256(bytes(folder.resolve())).hexdigest()[:16]}.attempt.lock"
+
+
+@operation
 def load_revision(session: Session, project: str, folder: Path, choice: Choice) -> Restored:
     """Read a revision from this host's store, and use its project from now on."""
     kept = history.read(project)
     target = choose(project, kept, choice.number)
-    if not (snapshot := snapshots.read(project, target.id)):
-        others = format_names({*target.hosts, target.origin} - {session.me})
-        hint = (
-            f"run the command on a host that has had it: {others}" if others else "restore the files yourself"
+    if choice.number is None and attempt_mark(folder).exists():  # the incomplete one may run well by now
+        raise refusal(
+            "the last `up --all` has failed before it made a revision, so it has left nothing to undo",
+            f"to undo the earlier, incomplete revision {kept[-1].number}, add the number {target.number}",
         )
+    if not (snapshot := snapshots.read(project, target.id)):
+        holders = format_names({*target.hosts, target.origin})
+        hint = f"only {holders} got them, and `down` keeps only those of the last complete revision"
         raise refusal(f"this host lacks the files of revision {target.number}", hint)
     if os.path.realpath(target.content.folder) != os.path.realpath(folder):
         what = f"revision {target.number} was deployed from {target.content.folder}"
         raise refusal(what, "run the command in that folder; if it has been renamed, give it that name again")
     _check_unsaved_mounts(target, kept[-1], choice.keep)
-    _keep_files(snapshot, choice, {*target.fetched_since, *manifest.read(project).fetched})
+    _keep_files(snapshot, choice, kept[-1], {*target.fetched_since, *manifest.read(project).fetched})
     note(f"rolling back to revision {target.number}")
     source, inputs = _with_current_placement(session, snapshot) if choice.keep_placement else snapshot
     hosts.set_project(session, source)
@@ -124,13 +141,21 @@ def _check_unsaved_mounts(target: Revision, latest: Revision, keep: Collection[s
         )
 
 
-def _keep_files(snapshot: Snapshot, choice: Choice, fetched: Collection[str]) -> None:
+def _keep_files(snapshot: Snapshot, choice: Choice, latest: Revision, fetched: Collection[str]) -> None:
     """Take today's version of the mounts in --keep. Raises Failed if another one may have been renewed."""
     source, inputs = snapshot
     folder = Path(inputs.folder)
     before = inputs.digests()
     outside = (each for each in inputs.compose_reads if folder not in Path(each).parents)
-    unsure = {each for each in outside if inputfiles.read_digest(Path(each), folder) != before[each]}
+    edited = (each for each in outside if inputfiles.read_digest(Path(each), folder) != before[each])
+    if names := conflicts.unconfirmed(edited, inputs.folder, choice.overwrite):
+        raise refusal(
+            f"{format_names(names)} is outside the project's folder, and has changed since that revision",
+            f"to roll it back too, add: {conflicts.flags(names)}",
+            "to keep it, restore the other files yourself, and run meshctl compose up --all",
+        )
+    replaced = {key for key, digest in latest.content.files.items() if before.get(key, digest) != digest}
+    unsure = set()
     single: dict[str, set[str]] = {}  # the services of each changed mount of one file
     copied = msgspec.structs.replace(source.placement, copy=(*inputs.mounts,))
     for mount in inputmounts.find(source.project, copied):
@@ -139,14 +164,23 @@ def _keep_files(snapshot: Snapshot, choice: Choice, fetched: Collection[str]) ->
         if path in inputs.mounts:
             add_mount(now, mount)
         changed = {key: now.files[key] for key, digest in now.digests().items() if digest != before.get(key)}
-        for key, each in changed.items():
+        root = inputmounts.resolve(mount.path, folder)
+        # After a checkout, only the other hosts may have the renewed file.
+        lost = {key: inputs.files[key] for key in replaced - changed.keys() if Path(key).is_relative_to(root)}
+        for key, each in (changed | lost).items():
             is_private = key in inputs.secrets | now.secrets or each.content.startswith(PEM)
             if is_private or each.is_rewritable or key in fetched or folder not in Path(key).parents:
                 unsure.add(path)
-        if changed and not mount.path.is_dir():
+        if (changed or lost) and not mount.path.is_dir():
             single[path] = mount.store.users
-        if now.files and not conflicts.unconfirmed([path], inputs.folder, choice.keep):
-            root = mount.contents[0]
+        if conflicts.unconfirmed([path], inputs.folder, choice.keep):
+            continue
+        if lost:
+            raise refusal(
+                f"this host lacks the version of {mount.store.name} in revision {latest.number}",
+                "copy it here from another of the project's hosts",
+            )
+        if now.files:
             others = {key: each for key, each in inputs.files.items() if not Path(key).is_relative_to(root)}
             inputs.files = now.files | others | changed
             inputs.secrets |= now.secrets

@@ -35,7 +35,12 @@ def write(project: str, revision_id: str, snapshot: Snapshot) -> None:
     replace_atomically(inputfiles.private_folder(project) / f"{revision_id}.snapshot", content, 0o600)
 
 
-def recent_sources(project: str) -> dict[str, Source]:
-    """Return the project as it was in each revision that may still run here, by id. Raises Failed."""
-    ids = (each.id for each in revision.since_complete(history.read(project)))
-    return {each: found.source for each in ids if (found := read(project, each))}
+def sources(project: str) -> dict[str, Source]:
+    """Return the project as it was in each revision whose snapshot this host has, by id. Raises Failed."""
+    return {each.id: found.source for each in history.read(project) if (found := read(project, each.id))}
+
+
+def recent_sources(project: str) -> dict[int, Source]:
+    """Return those of the revisions whose containers may still run, by number. Raises Failed."""
+    recent = revision.since_complete(history.read(project))
+    return {each.number: found.source for each in recent if (found := read(project, each.id))}

@@ -74,7 +74,6 @@ def take_lock(session: Session, timeout: float) -> None:
 def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Role) -> HostPlan:
     """Make this host's plan. It changes nothing, and does not need the project's files."""
     client = session.client
-    former = (each.project.enabled for each in snapshots.recent_sources(session.project.name).values())
     plan = checks.make_plan(
         client,
         session.me,
@@ -83,7 +82,7 @@ def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Rol
         options,
         incoming.paths(),
         {*incoming.placeholders},
-        frozenset().union(*former) - session.project.enabled,
+        _dropped_services(session),
     )
     session.plan = plan
     session.inputs = incoming
@@ -113,6 +112,17 @@ def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Rol
         [*dryrun.describe_preparations(plan)],
         removals,
     )
+
+
+def _dropped_services(session: Session) -> set[str]:
+    """Return the services that the user has deleted or disabled. Leaving out a --file does not delete any."""
+    project = session.project
+    return {
+        name
+        for last in snapshots.recent_sources(project.name).values()
+        for name in last.project.enabled - project.enabled
+        if name in project.services or {*last.command.files} <= {*session.command.files}
+    }
 
 
 def _check_compose_knows_the_keys(session: Session) -> None:

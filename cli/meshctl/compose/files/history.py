@@ -33,7 +33,7 @@ def image_tag(project: str, digest: str) -> str:
 
 def prune(project: str, kept: History) -> None:
     """Delete the snapshots and image tags that only other revisions need."""
-    if not read(project):  # this host may not even have Docker
+    if not (override.inputs_folder(project) / "revisions").exists():  # this host may not even have Docker
         return
     for path in override.inputs_folder(project).glob("*.snapshot"):
         if all(path.stem != each.id for each in kept):

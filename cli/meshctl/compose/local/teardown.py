@@ -30,6 +30,7 @@ def remove_part(client: Client, me: str, compose: Compose, project: Project) -> 
     stores = data.declared_mounts(project)
     before = survey.query_hosts(client, project.name)
     containers = before.containers(me)
+    kept = [each for each in history.read(project.name) if each.is_complete][-1:]
     # The user's files alone are enough, and work even if they have changed since the last `up`.
     compose.run("down", "--remove-orphans")
     if left := dockercli.run_for_output(
@@ -43,7 +44,7 @@ def remove_part(client: Client, me: str, compose: Compose, project: Project) -> 
         if each["Name"] in own or any(each["Options"]["network"] == one["name"] for one in created):
             dockercli.remove_network(each, None)
     override.remove_override_files(compose, project.name)
-    history.prune(project.name, [each for each in history.read(project.name) if each.is_complete][-1:])
+    history.prune(project.name, kept)
     for each in containers:
         for mount in (one for one in each["mounts"] if data.ANONYMOUS.fullmatch(one["source"])):
             if any(store.source == mount["source"] for store in stores):

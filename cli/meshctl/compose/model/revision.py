@@ -1,6 +1,7 @@
 """The numbered revisions of a project that `up --all` has deployed. No I/O."""
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import msgspec
 
@@ -11,12 +12,22 @@ KEPT = 5  # the number of revisions that a host keeps, apart from the last good 
 Digests = dict[str, dict[str, str]]  # of images, by name and then by architecture
 
 
+class Tag(NamedTuple):
+    """Where an image's name led on a host, when a deployment last looked at it."""
+
+    digest: str
+    is_declined: bool = False  # whether the user has chosen another image instead
+
+
+Tags = dict[str, dict[str, Tag]]  # by host, and then by name
+
+
 class Content(msgspec.Struct):
     """What a revision deploys."""
 
     folder: str
     options: Record  # those that select the project
-    settings: str  # a digest of the exported variables and the profiles
+    settings: str  # a digest of the exported variables, the profiles and the files' modes
     files: dict[str, str]  # the digest of each path
     mounts: dict[str, str]  # the class of each mount
     services: dict[str, str]  # the name of each service's image
@@ -37,9 +48,7 @@ class Revision(msgspec.Struct):
     restores: int = 0  # for a rollback, the number of its target
     jobs_since: set[str] = set()  # the jobs that later revisions have started
     fetched_since: set[str] = set()  # the files that later revisions have taken over from other hosts
-    tags: dict[
-        str, dict[str, str]
-    ] = {}  # by host and image name: the digest that deployments have seen there
+    tags: Tags = {}
 
 
 History = list[Revision]  # oldest first

@@ -83,6 +83,12 @@ class Group:
         self.origin.name, _ = self.origin.call(identify)
         self.connections[self.origin.name] = self.origin
 
+    def connect_project(self, selection: Selection, *, optional: bool = False) -> None:
+        """Read the project in the user's folder, and start the other hosts' workers. Raises Failed."""
+        self.selection = selection
+        self.source = self.origin.call(read_project, selection, os.getcwd(), user_environment())
+        self.connect_others(optional=optional)
+
     def connect_others(self, *, optional: bool) -> None:
         """Start the other hosts' workers. Raises Failed, or with ``optional`` warns of missing hosts."""
         needed, former = self.origin.call(find_other_hosts)
@@ -146,9 +152,7 @@ class Group:
 def connect(api_socket: str, selection: Selection, *, optional: bool = False) -> Iterator[Group]:
     """Connect to the project's hosts. With ``optional``, skip unreachable ones. Raises Failed."""
     with start(api_socket) as group:
-        group.selection = selection
-        group.source = group.origin.call(read_project, selection, os.getcwd(), user_environment())
-        group.connect_others(optional=optional)
+        group.connect_project(selection, optional=optional)
         yield group
 
 

@@ -1,10 +1,12 @@
 """`compose fetch` and `compose rollback` in situations that the generated sequences lack."""
 
+import shutil
+
 import pytest
 
 from tests.support import deployedshop
 from tests.support.deployedshop import COMPOSE, FILES
-from tests.support.simulateddocker import Image
+from tests.support.simulateddocker import CRASH, Image
 
 shop = deployedshop.shop
 
@@ -99,6 +101,49 @@ def test_a_rollback_replaces_a_renewed_file_only_on_request(shop, sign):
     assert shop.path("host2", "certs/cert").read_text() == "old"
 
 
+@pytest.mark.parametrize("loss", ["checkout", "clean"])
+def test_a_rollback_notices_a_renewal_that_only_another_host_still_has(shop, loss):
+    shop.write("host2", {"certs/cert": "new"})
+    shop.run("host1", "fetch host2")
+    shop.run("host1", "up --all")
+    shop.write("host1", FILES)
+    if loss == "clean":
+        shutil.rmtree(shop.path("host1", "certs"))
+    assert "may have renewed it" in shop.run("host1", "rollback 1", 1)
+    assert "lacks the version of ./certs" in shop.run("host1", "rollback 1 --keep certs", 1)
+
+
+def test_a_rollback_does_not_undo_an_older_failure_after_a_refused_deployment(shop):
+    shop.write("host1", {".env": f"PASSWORD=2{CRASH}\n"})
+    shop.run("host1", "up --all", 1)
+    shop.run("host1", "up --all --recreate typo", 1)
+    assert "add the number 1" in shop.run("host1", "rollback", 1)
+    shop.run("host1", "up --all", 1)
+    shop.run("host1", "rollback")
+    assert shop.password() == "1"
+
+
+def test_a_rollback_restores_a_mode(shop):
+    shop.path("host1", "certs/cert").chmod(0o600)
+    shop.run("host1", "up --all")
+    shop.run("host1", "rollback 1")
+    assert shop.path("host2", "certs/cert").stat().st_mode & 0o777 == 0o644
+
+
+def test_a_missing_override_file_or_mount_is_refused(shop):
+    shop.write("host1", {"compose.override.yaml": "services: {web: {environment: {PASSWORD: live}}}"})
+    shop.run("host1", "up --all")
+    shop.path("host1", "compose.override.yaml").unlink()
+    assert "add: --overwrite compose.override.yaml" in shop.run("host1", "up --all", 1)
+    shutil.rmtree(shop.path("host1", "certs"))
+    assert "remove its mount" in shop.run("host1", "up --all --overwrite .", 1)
+
+
+def test_another_compose_file_does_not_remove_the_services(shop):
+    shop.write("host1", {"other.yaml": "services: {other: {image: 'web:1'}}"})
+    assert "--remove-orphans" in shop.run("host1", "up --all -f other.yaml", 1)
+
+
 def test_a_rollback_does_not_part_a_key_from_its_certificate(shop):
     mounts = (
         f'      - {{type: bind, source: "./{each}", target: /{each}, read_only: true}}\n' for each in "ck"
@@ -124,8 +169,9 @@ def test_a_rollback_says_if_it_has_no_copy_of_a_mount(shop):
 def test_a_damaged_revision_file_is_an_error(shop, host, name):
     (path,) = shop.site.hosts[host].disk.glob(f"state/shop.inputs/{name}")
     path.write_bytes(path.read_bytes()[:-9])
-    for line in ("up --all", "rollback 1"):
+    for line in ("up --all", "rollback 1", *(["down --all"] if name == "revisions" else [])):
         assert f"{path.name} is damaged" in shop.run("host1", line, 1)
+        assert shop.password() == "1"
     (path,) = shop.site.hosts[host].disk.glob(f"state/shop.inputs/{name}")
     path.unlink()
     shop.deploy_password("1")

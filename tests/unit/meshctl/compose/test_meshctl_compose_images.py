@@ -7,6 +7,7 @@ import pytest
 from meshctl.compose.deploy import imagestore
 from meshctl.compose.deploy.imageplan import Distribution, Image, Inventory, Request, list_needs
 from meshctl.compose.model.project import Project
+from meshctl.compose.model.revision import Tag
 from meshctl.errors import Failed
 
 BUILT = {"build": {}}
@@ -110,18 +111,26 @@ def test_a_service_keeps_its_image_when_another_hosts_tag_moves(config, host):
 def test_the_user_chooses_when_the_origins_tag_moves(config, own, running):
     given = {"hosts": "b", "a": own, "running": {"b": running}}
     with pytest.raises(Failed, match="a has another shop-api"):
-        chosen(config, request=Request(seen={"shop-api": running.digest}, known={own.digest}), **given)
+        chosen(config, request=recording(running, seen={"shop-api": Tag(running.digest)}), **given)
     assert chosen(config, use=True, **given) == own.digest
     assert chosen(config, keep=True, build=True, pull="always", **given) == running.digest
-    assert chosen(config, request=Request(seen={"shop-api": own.digest}), **given) == running.digest
+    unmoved = {"shop-api": Tag(own.digest)}
+    assert chosen(config, request=recording(running, seen=unmoved), **given) == running.digest
+    with pytest.raises(Failed, match="a has another shop-api"):  # plain Compose has changed the service
+        chosen(config, request=recording(own, seen=unmoved), **given)
 
 
 def test_build_deploys_an_image_that_was_just_made_by_hand_but_no_pulled_or_forgotten_one():
     assert chosen(NAMED, build=True, a=NEW, running={"b": OLD}) == "new new"
     assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}) == "old old"
-    for own, request in ((PULLED_OLD, Request()), (OLD, Request(seen={"shop-api": "old"}))):
+    for own, request in ((PULLED_OLD, Request()), (OLD, recording(NEW, seen={"shop-api": Tag("old")}))):
         with pytest.raises(Failed, match="a has another shop-api"):
             chosen(NAMED, build=True, a=own, running={"b": NEW}, request=request)
+
+
+def test_build_passes_over_an_image_that_the_user_has_declined():
+    request = recording(NEW, seen={"shop-api": Tag("old", is_declined=True)})
+    assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}, request=request) == "new new"
 
 
 def test_a_changed_build_section_needs_a_build():
