@@ -17,17 +17,18 @@ def check(client: Client, me: str, project: Project, placement: Placement, *, al
     """Raise Failed if a service might miss an edit of this host's files, in a mount that has no class."""
     classes = inputmounts.classify(project, placement)
     obstacles = {each.store.name: each.obstacle for each in inputmounts.find(project, placement)}
-    here = survey.query_hosts(client, project.name, hosts=[me])
+    now = survey.query_hosts(client, project.name, hosts=[] if all_hosts else [me])
 
     def doubts(store: DataMount, path: Path) -> Iterator[str]:
         users = store.users & project.enabled
-        others = frozenset().union(*map(placement.hosts, users)) - {me}
+        present = {host for host in now.hosts if store.containers(now, host)}
+        others = present.union(*map(placement.hosts, users)) - {me}
         if all_hosts and users and store.name in obstacles:
             yield f"cannot be copied, because {obstacles[store.name]}"
         if all_hosts and others:
             yield f"is writable, and is used on {format_names(others)}"
         # Its service may have written it, as to a database, or must be restarted to read it.
-        for each in here.containers(me) if store.written_at and path.is_file() else ():
+        for each in now.containers(me) if store.written_at and path.is_file() else ():
             found = each["service"] in store.users and each["state"] in survey.LIVE
             details = inspect("container", each["id"]) if found else {}
             if details and starttimes.has_changed(details, [path.resolve()]):

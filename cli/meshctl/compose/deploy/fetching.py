@@ -145,6 +145,7 @@ def merge_offer(
             theirs if is_news else base,
             ancestors=base.ids() + theirs.ids(),
             mounts=base.mounts,
+            undeclared=base.undeclared,
             fetched=base.fetched | ({} if offer.host == session.me else edits),
         )
         manifest.write(project, merged)

@@ -297,7 +297,7 @@ def install_revision(
         snapshots.write(name, current.id, Snapshot(source, inputs))
         history.write(name, kept)
         given = Manifest(current.id, inputs.digests(), inputs.folder, ancestors, inputs.secrets, used)
-        given.undeclared = inputs.undeclared
+        given.undeclared = inputs.undeclared if is_source else {}
         manifest.write(name, given)
         rollback.attempt_mark(session.project.folder).unlink(missing_ok=True)
     history.prune(name, kept)

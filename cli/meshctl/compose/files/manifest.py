@@ -24,7 +24,7 @@ class Manifest(msgspec.Struct):
     secrets: set[str] = set()  # the paths that may be deleted only with the user's word
     mounts: set[str] = set()  # the copied mounts that this host's services use
     fetched: dict[str, tuple[str, str]] = {}  # the host and digest of each edit that `fetch` has brought
-    undeclared: dict[str, str] = {}  # as in Inputs
+    undeclared: dict[str, str] = {}  # as in Inputs, if this host was the origin
     inode: int = 0  # the folder's, which a rename keeps
 
     def ids(self) -> list[str]:

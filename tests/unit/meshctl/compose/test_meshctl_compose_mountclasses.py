@@ -77,3 +77,13 @@ def test_a_writable_file_on_the_origin_must_be_declared_once_it_changes(shop, li
     shop.run("host1", line)
     (container,) = shop.site.hosts["host1"].docker.containers
     assert container.started_with["app.ini"] == "2"
+
+
+def test_a_writable_file_is_not_left_behind_when_its_service_moves_to_the_origin(shop):
+    mount(shop, {"app.ini": "1", "placement.toml": 'default = "host1"\n'}, "app.ini")
+    shop.run("host1", "up --all")
+    shop.run("host2", "fetch host1")
+    shop.write("host2", {"app.ini": "2", "placement.toml": 'default = "host2"\n'})
+    line = offered(shop.run("host2", "up --all", 1))["copy"]
+    shop.write("host2", {"placement.toml": f'default = "host1"\n{line}\n'})
+    assert "host1 has its own version of app.ini" in shop.run("host2", "up --all", 1)
