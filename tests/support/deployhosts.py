@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 import typing
+from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,6 +32,7 @@ from meshctl.main import cli
 from meshctl.output import Invocation
 from tests.support.simulateddocker import Docker, DockerError
 
+CLOCK_REALTIME_COARSE = 5
 type_hints = functools.cache(typing.get_type_hints)
 
 
@@ -96,10 +98,10 @@ class Host:
 class Process:
     """The state that each process has for itself."""
 
-    def __init__(self, host, folder):
+    def __init__(self, host, folder, exported=()):
         self.host = host
         self.folder = folder
-        self.variables = {"HOME": "/root", "PWD": str(folder)}
+        self.variables = {"HOME": "/root", "PWD": str(folder), **dict(exported)}
         self.loaders = {}
 
 
@@ -227,11 +229,11 @@ class Site:
         """The host whose disk is in place."""
         return self._process.host
 
-    def meshctl(self, host, folder, *words, lost_message=None):
+    def meshctl(self, host, folder, *words, exported=(), lost_message=None):
         """Run `meshctl compose WORDS`. A connection breaks when it is to carry the message with that number."""
         self.messages = 0
         self.lost_message = lost_message
-        with self.running(Process(host, self.disk / folder)):
+        with self.running(Process(host, self.disk / folder, exported)):
             done = CliRunner().invoke(cli, ["compose", *words], catch_exceptions=False)
         return Result(done.exit_code, done.output.replace(str(self.disk), ""))
 
@@ -240,6 +242,13 @@ class Site:
             for each in host.docker.containers:
                 if each.state == "running":
                     each.start()
+
+    def wait_for_file_clock(self):
+        """Wait until a write would be dated after all containers' starts. File times lag by a few ms."""
+        starts = [each.started_at for host in self.hosts.values() for each in host.docker.containers]
+        latest = max((datetime.fromisoformat(each).timestamp() for each in starts), default=0)
+        while time.clock_gettime(CLOCK_REALTIME_COARSE) <= latest:
+            pass
 
     def close(self):
         for host in self.hosts.values():
@@ -274,7 +283,7 @@ class Site:
             output = self.current.docker.run(argv[argv.index("docker") + 1 :], cwd, options.get("input"))
         except DockerError as error:
             return subprocess.CompletedProcess(argv, 1, "", str(error))
-        return subprocess.CompletedProcess(argv, 0, output, "")
+        return subprocess.CompletedProcess(argv, 0, output, "\n".join(self.current.docker.warnings))
 
     def _call_program(self, argv, **options):
         done = self.run_program(argv, **options)

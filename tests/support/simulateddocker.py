@@ -19,6 +19,7 @@ from typing import NamedTuple
 import yaml
 
 CRASH = "!"
+BROKEN = "?"  # a Dockerfile that ends with it does not build
 LABEL = "com.docker.compose"
 numbers = itertools.count(1)
 
@@ -105,6 +106,7 @@ class Container:
             "Created": self.started_at,
             "Config": {"Image": self.config["image"], "Labels": labels | self.config.get("labels", {})},
             "State": {"Status": self.state, "Running": self.state == "running", "StartedAt": self.started_at},
+            "Mounts": [{"Destination": each["target"]} for each in self.config.get("volumes", ())],
             "HostConfig": {"PortBindings": None},
             "NetworkSettings": {"Networks": {}},
         }
@@ -136,21 +138,25 @@ class Docker:
 
     def __init__(self, registry):
         self.registry = registry  # images by name
+        self.can_pull = True
         self.images = {}  # by id
+        self.build_cache = {}  # images by content
         self.tags = {}  # images by name
         self.pulled = set()
         self.containers = []
+        self.warnings = []  # those of the last command
 
     def run(self, words, folder, text):
         """Run `docker WORDS` in a folder with the input ``text``, and return its output. Raises DockerError."""
         names = [each for each in words if not each.startswith("-")]
         options = dict(each.partition("=")[::2] for each in words if each.startswith("-"))
+        self.warnings = []
         match names:
             case ["compose", "version"]:
                 return "2.40.0"
             case ["compose", verb, *services]:
-                files = [each.removeprefix("--file=") for each in words if each.startswith("--file=")]
-                return self._compose(verb, services, options, folder, _load(folder, files, options, text))
+                model = _load(folder, words, options, text, self.warnings)
+                return self._compose(verb, services, options, folder, model)
             case ["image", "inspect", name]:
                 return json.dumps([self._describe(self.find(name))])
             case ["image", "ls", repository]:
@@ -162,8 +168,7 @@ class Docker:
             case ["rmi", *names]:
                 self._untag(names)
             case ["pull", name] if name in self.registry:
-                self.tag(self.registry[name], name)
-                self.pulled.add(self.registry[name])
+                self.pull(name)
             case ["save", *names]:
                 return json.dumps({name: self.find(name) for name in names})
             case ["load"]:
@@ -183,14 +188,26 @@ class Docker:
         return ""
 
     def find(self, name):
-        if found := self.images.get(name) or self.tags.get(_with_tag(name)):
+        if found := self.images.get(name) or self.tags.get(with_tag(name)):
             return found
         raise DockerError(f"No such image: {name}")
 
     def tag(self, image, name):
         self.images[image.id] = image
         if name != image.id:
-            self.tags[_with_tag(name)] = image
+            self.tags[with_tag(name)] = image
+
+    def pull(self, name):
+        if not self.can_pull:
+            raise DockerError("the registry does not answer")
+        self.tag(self.registry[name], name)
+        self.pulled.add(self.registry[name])
+
+    def build(self, content, name):
+        """Build an image. If it was built before, the cache gives it the date of that time."""
+        if BROKEN in content:
+            raise DockerError("failed to solve the Dockerfile")
+        self.tag(self.build_cache.setdefault(content, Image.make(content)), name)
 
     def prune(self):
         """Remove the images that have neither a tag nor a container."""
@@ -200,7 +217,7 @@ class Docker:
     def _untag(self, names):
         used = {each.image for each in self.containers}
         refused = []
-        for name in map(_with_tag, names):
+        for name in map(with_tag, names):
             image = self.tags.get(name)
             is_last = [*self.tags.values()].count(image) == 1
             if not image or (is_last and image in used):
@@ -248,9 +265,9 @@ class Docker:
                 return json.dumps(model)
             case "build":
                 for name in names:
-                    source = Path(model["services"][name]["build"]["context"], "Dockerfile").read_text()
-                    cached = [each for each in self.images.values() if each.content == source]
-                    self.tag(cached[0] if cached else Image.make(source), f"{model['name']}-{name}")
+                    build = model["services"][name]["build"]
+                    source = Path(build["context"], "Dockerfile").read_text()
+                    self.build(f"{build['target']} {source}", f"{model['name']}-{name}")
             case "stop":
                 for name in names:
                     own[name].stop()
@@ -284,7 +301,7 @@ class Docker:
             container.start()
 
 
-def _with_tag(name):
+def with_tag(name):
     return name if ":" in name else f"{name}:latest"
 
 
@@ -293,20 +310,33 @@ def _parse(text):
     return yaml.load(text, yaml.CBaseLoader)  # noqa: S506 - it makes only strings, lists and dictionaries
 
 
-def _load(folder, files, options, text):
+def values_of(option, words):
+    """Return the values of a repeatable option, given as --OPTION=VALUE or as two words."""
+    parts = [part for each in words for part in each.split("=", 1)]
+    return [value for name, value in itertools.pairwise(parts) if name == option]
+
+
+def _load(folder, words, options, text, warnings):
     """Return the model that `docker compose config` prints. The files are in its long syntax."""
     env_file = folder / options.get("--env-file", ".env")
     lines = env_file.read_text().splitlines() if env_file.is_file() else []
     variables = dict(each.split("=", 1) for each in lines) | os.environ
 
+    def expand(match):
+        name, default = match.groups()
+        if default is None and name not in variables:
+            said = f'The \\"{name}\\" variable is not set. Defaulting to a blank string.'
+            warnings.append(f'level=warning msg="{said}"')
+        return variables.get(name) or default or ""
+
     def read(name):
         if name != "-" and not (folder / name).is_file():
             raise DockerError(f"open {folder / name}: no such file or directory")
         content = text if name == "-" else (folder / name).read_text()
-        content = re.sub(r"\$\{(\w+)(?::-(.*?))?\}", lambda m: variables.get(m[1]) or m[2] or "", content)
+        content = re.sub(r"\$\{(\w+)(?::-(.*?))?\}", expand, content)
         return copy.deepcopy(_parse(content.replace('"./', f'"{folder}/')))
 
-    model, *overrides = [*map(read, files)] or [{}]
+    model, *overrides = [*map(read, values_of("--file", words))] or [{}]
     model["name"] = options.get("--project-name") or model.get("name") or folder.name
     services = model.get("services", {})
     for override in overrides:
@@ -314,8 +344,12 @@ def _load(folder, files, options, text):
             if config == "null":
                 services.pop(name, None)
             else:
-                services[name] |= config
-    for config in services.values():
+                environment = services[name].get("environment", {}) | config.get("environment", {})
+                services[name] |= config | {"environment": environment}
+    profiles = {*values_of("--profile", words)}
+    for name, config in [*services.items()]:
+        if "profiles" in config and profiles.isdisjoint(["*", *config["profiles"]]) and name not in words:
+            del services[name]
         for mount in config.get("volumes", ()):
             mount["read_only"] = mount["read_only"] == "true"
     return model
