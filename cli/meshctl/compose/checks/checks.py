@@ -28,17 +28,13 @@ UNSET_VARIABLE = re.compile(r'The "?(\w+)"? variable is not set')
 
 
 def check_options(project: Project, options: UpOptions) -> None:
-    """Pass on Compose's warnings. Raises Failed if it could not read all settings, or an option is wrong."""
+    """Pass on Compose's warnings. Raises Failed if it cannot read a profile, or an option is wrong."""
     require_known_names("--recreate", "service", options.recreate, project.services)
-    if names := sorted({*UNSET_VARIABLE.findall(" ".join(project.warnings))}):
-        raise data.refusal(
-            f"the project uses the variable {format_names(names)}, which is not set",
-            "export it, or set it in .env or the --env-file; if it should be empty, write NAME= there",
-        )
     for each in project.warnings:
         if each.startswith(UNREADABLE_PROFILES):
             raise data.refusal(each, "correct that; an optional env_file needs `required: false`")
-        warn(f"Compose says: {each}")
+        if not UNSET_VARIABLE.search(each):
+            warn(f"Compose says: {each}")
 
 
 def make_plan(
@@ -52,6 +48,11 @@ def make_plan(
     dropped: Set[str] = frozenset(),
 ) -> Plan:
     """Check a placement against the project and the hosts. Raises Failed."""
+    if (names := {*UNSET_VARIABLE.findall(" ".join(project.warnings))}) and not options.skip_jobs:
+        raise data.refusal(
+            f"the project uses the variable {format_names(names)}, which is not set",
+            "export it, or set it in .env or the --env-file; if it should be empty, write NAME= there",
+        )
     require_known_names(
         "the placement", "service", [*placement.services, *placement.balance], project.services
     )
