@@ -33,6 +33,7 @@ from meshctl.output import Invocation
 from tests.support.simulateddocker import Docker, DockerError
 
 CLOCK_REALTIME_COARSE = 5
+COARSE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which files get their times
 type_hints = functools.cache(typing.get_type_hints)
 
 
@@ -235,6 +236,9 @@ class Site:
         self.lost_message = lost_message
         with self.running(Process(host, self.disk / folder, exported)):
             done = CliRunner().invoke(cli, ["compose", *words], catch_exceptions=False)
+        now = time.time()
+        while time.clock_gettime(COARSE_CLOCK) <= now:  # so that the next edit is later than each container
+            pass
         return Result(done.exit_code, done.output.replace(str(self.disk), ""))
 
     def restart_containers(self, host):

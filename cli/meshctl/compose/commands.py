@@ -185,35 +185,37 @@ def _up_on_this_host(
     client = invocation.client
     me = host_name(invocation, changing=not dry_run)
     command, remembered = selection.locate()
-    placed = placement.read(command.folder / placement.FILE, me)
     override.check_loader_is_used(command)
-    project = networks.read_project(command)
+
+    def read() -> hosts.Source:
+        placed = placement.read(command.folder / placement.FILE, me)
+        return hosts.Source(command, remembered, networks.read_project(command), placed, {})
+
+    def check(source: hosts.Source) -> plan.Plan:
+        if not os.geteuid():  # only root can read the files and revisions
+            _check_revision(client, me, source, selection, options)
+            mountclasses.check(client, me, source.project, source.placement, all_hosts=False)
+        made = checks.make_plan(client, me, source.project, source.placement, options)
+        renames.check(command, source.project, options, selection.name)
+        return made
+
+    source = read()
+    project = source.project
     checks.check_options(project, options)
-    classes = {}
-    if not os.geteuid():  # only root can read the files and revisions
-        classes = inputmounts.classify(project, placed)
-        mountclasses.check(client, me, project, placed, all_hosts=False)
-        _check_revision(
-            client, me, hosts.Source(command, remembered, project, placed, {}), selection, options
-        )
     if dry_run:
-        made = checks.make_plan(client, me, project, placed, options)
-        renames.check(command, project, options, selection.name)
-        lines = inputmounts.describe(classes)
+        made = check(source)
+        lines = inputmounts.describe({} if os.geteuid() else inputmounts.classify(project, made.placement))
         lines += dryrun.describe_plan(command, made, plan.plan_load_balancing(client, made), options)
         invocation.emit({"project": project.name, "host": me, "steps": lines}, lambda: lines)
         return
     with lock.hold(project.name, options.timeout) as has_waited:
-        if has_waited:  # the other command may have replaced the files
-            placed = placement.read(command.folder / placement.FILE, me)
-            project = networks.read_project(command)
-        made = checks.make_plan(client, me, project, placed, options)
-        renames.check(command, project, options, selection.name)
+        made = check(read() if has_waited else source)  # the other command may have replaced the files
         dockercli.print_dns_setup_note(client)
         interrupts.treat_signals_as_ctrl_c()
         if images.provide_local_images(command, made, build=options.build, pull=options.pull):
             with contextlib.redirect_stderr(io.StringIO()):  # the warnings have been shown
-                made = checks.make_plan(client, me, project, placed, options)  # the volumes may have changed
+                # The volumes may have changed.
+                made = checks.make_plan(client, me, made.project, made.placement, options)
         Rollout(client, command, made, options).run(remembered)
     said = _describe_result(project.name, me, made.starting())
     invocation.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])

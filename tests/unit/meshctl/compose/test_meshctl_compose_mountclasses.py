@@ -1,6 +1,5 @@
 """Which mounts the placement must give a class."""
 
-import time
 import tomllib
 
 import pytest
@@ -69,9 +68,7 @@ def test_a_writable_file_on_the_origin_must_be_declared_once_it_changes(shop, li
     mount(shop, {"app.ini": "1", "placement.toml": 'default = "host1"\n'}, "app.ini")
     shop.run("host1", "up --all")
     shop.run("host1", line)
-    start = time.time()
-    while shop.path("host1", "app.ini").stat().st_ctime < start:  # the kernel's clock is coarse
-        shop.write("host1", {"app.ini": "2"})
+    shop.write("host1", {"app.ini": "2"})
     lines = offered(shop.run("host1", line, 1))
     shop.write("host1", {"placement.toml": f'default = "host1"\n{lines["copy"]}\n'})
     shop.run("host1", line)
