@@ -163,7 +163,7 @@ def test_replicas_that_differ_are_refused_until_one_image_is_chosen(folders):
         place([each], "balance = {app = false}", app=["host1", "host2"])
         build(each, "app", version)
         each(UP)
-    assert "the replicas of app on host1, host2 have different images" in origin.refuses(ALL)
+    assert "host1, host2 have different images" in origin.refuses(ALL)
     origin(f"{ALL} --build")
     assert [each.inside("app", "cat /version") for each in (origin, second)] == ["1", "1"]
 

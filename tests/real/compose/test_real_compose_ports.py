@@ -122,7 +122,7 @@ def test_an_upgrade_and_a_rollback_cut_off_no_entry_host(lab, first, folders):
 def test_an_earlier_release_opens_no_port_of_other_hosts(lab, first, folders):
     with rolled_back(lab, folders[2], RELEASE):
         place([first], "balance.web = true", web="host3")
-        assert "meshctl on host3 is an earlier version" in first.refuses(UP)
+        assert "meshctl on host3 is incompatible" in first.refuses(UP)
         place([first], web=BOTH)
         first(UP)
         assert_open_only_on(folders, BOTH)

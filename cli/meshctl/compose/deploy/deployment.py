@@ -13,7 +13,6 @@ from meshctl.compose.deploy.schedule import Action, Step, make_schedule
 from meshctl.compose.deploy.steps import Role
 from meshctl.compose.files import inputmounts
 from meshctl.compose.local.recreation import Reason
-from meshctl.compose.model import publishing
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.model.survey import Survey, describe_container_state
@@ -120,10 +119,6 @@ class Deployment:
 
         self.revisions.check_origin()
         self._plans = check_on_each(self._all, check)
-        for host, plan in self._plans.items() if not self._restored else ():
-            for name, label in plan.labels.items():
-                given = str(self._group.placement.balance.get(name))
-                publishing.check_worker_named_hosts(host, name, label, given)
         self.revisions.check_edits({host: plan.edits for host, plan in self._plans.items()})
 
     def _schedule(self) -> Iterator[Step]:

@@ -5,7 +5,7 @@ import os
 import shlex
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -122,24 +122,20 @@ def affected_services(inputs: Inputs, changes: list[Change]) -> set[str]:
 
 def require_unchanged(inputs: Inputs) -> None:
     """Raise Failed if a file that Compose reads has been edited since ``install``."""
-    folder = Path(inputs.folder)
     links = {path for path, each in inputs.files.items() if stat.S_ISLNK(each.mode) and not each.is_mounted}
-    edited = forbidden_files(inputs)
-    for path in inputs.compose_reads | links:
-        if inputfiles.read_digest(Path(path), folder) != inputs.files[path].digest:
-            edited.add(path)
-    if edited:
+    if edited := _edited(inputs, inputs.compose_reads | links):
         raise Failed(f"{format_names(edited)} was edited during the deployment", REPEAT)
 
 
 def _require_source_unchanged(inputs: Inputs) -> None:
-    edited = forbidden_files(inputs)
-    for path, entry in inputs.files.items():
-        if inputfiles.read_digest(Path(path), Path(inputs.folder)) != entry.digest:
-            edited.add(path)
-    if edited:
+    if edited := _edited(inputs, inputs.files):
         hint = f"{REPEAT}; if a program keeps writing there, name the mount in the placement's `data`"
         raise Failed(f"{min(edited)} was edited during the deployment; no container was changed", hint)
+
+
+def _edited(inputs: Inputs, paths: Iterable[str]) -> set[str]:
+    present = {path: inputfiles.read_digest(Path(path), Path(inputs.folder)) for path in paths}
+    return forbidden_files(inputs) | {path for path in present if present[path] != inputs.files[path].digest}
 
 
 def plan_changes(inputs: Inputs, last: Manifest) -> list[Change]:

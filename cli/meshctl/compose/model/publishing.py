@@ -49,17 +49,6 @@ def named_hosts(label: str) -> set[str]:
     return {host for names in re.findall(r"publish=\S+@(\S+)", label) for host in names.split(",")}
 
 
-def check_worker_named_hosts(host: str, service: str, label: str, given: str) -> None:
-    """Raise Failed if a worker of 0.2.2314, whose protocol is the same, would open a port on all hosts."""
-    words = label.split()
-    entries = (Entry.parse(word.removeprefix("publish=")) for word in words if word.startswith("publish="))
-    if KEY not in given and any(each and each.needs_hosts(words) for each in entries):
-        what = (
-            f"meshctl on {host} is an earlier version, which would open the ports of {service} on all hosts"
-        )
-        raise refusal(what, "upgrade meshd there")
-
-
 @dataclass(frozen=True)
 class Publisher:
     """Completes the ``publish=`` words of one service's label."""

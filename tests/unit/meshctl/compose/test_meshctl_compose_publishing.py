@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshctl.compose.model.publishing import Publisher, check_worker_named_hosts
+from meshctl.compose.model.publishing import Publisher
 from meshctl.compose.model.survey import Survey
 from meshctl.errors import Failed
 
@@ -85,10 +85,3 @@ def test_an_unknown_default_opens_nothing_new():
     for published in ((), ("8080:80/tcp@a",), ("127.0.0.1:8080:80/tcp@a,b",)):
         with pytest.raises(Failed, match="default on b is unknown"):
             complete(PORT, *published, b=silent)
-
-
-def test_a_label_of_an_earlier_worker_is_refused():
-    check_worker_named_hosts("a", "web", f"80 {PORT}@a", "None")
-    check_worker_named_hosts("a", "web", f"80 {PORT}", "publish-on=*")
-    with pytest.raises(Failed, match="meshctl on a is an earlier version"):
-        check_worker_named_hosts("a", "web", f"80 {PORT}", "None")
