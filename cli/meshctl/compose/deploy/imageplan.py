@@ -215,15 +215,19 @@ class Distribution:
 
     def is_declined(self) -> bool:
         """Return whether the user has chosen not to deploy the origin's image."""
-        is_asked = self.need.policy.must_pull or self.need.image in self.request.keep
-        return is_asked or self.request.seen.get(self.need.image) == Tag(
-            self.copies[self.origin].digest, True
-        )
+        name = self.need.image
+        is_remembered = self.request.seen.get(name) == Tag(self.copies[self.origin].digest, is_declined=True)
+        return is_remembered or self.need.policy.must_pull or name in self.request.keep
 
     def _is_made_by_hand(self) -> bool:
         """Return whether --build deploys the origin's image as it is."""
-        is_asked = self.request.build and self.need.image not in self.request.keep
-        return is_asked and self._has_moved() and self.copies[self.origin].is_local
+        request = self.request
+        if not (request.build and self._has_moved()) or self.need.image in request.keep:
+            return False
+        own = self.copies[self.origin]
+        # If no deployment has seen the tag, an older image may be a leftover, which ``check`` then refuses.
+        is_older = any(own.created < each.created for found in self.running.values() for each in found)
+        return own.is_local and (self.need.image in request.seen or not is_older)
 
     def _prefers_pull(self, host: str) -> bool:
         best = self.choice(host)
@@ -338,9 +342,9 @@ class Distribution:
         if "@" in need.image:  # a digest may cover several variants
             return
         own = self.copies.get(self.origin)
-        option = "--build" if need.policy.may_build else "--pull"
-        update = f"to {option[2:]} it again for all hosts, add: {option}"
-        use = f"to deploy that of {self.origin}, add: --use-image {need.image}"
+        verb = "build" if need.policy.may_build else "pull"
+        update = f"to {verb} it again for all hosts, add: --{verb}"
+        use = f"to deploy the image on {self.origin}, add: --use-image {need.image}"
         kinds = {(self.architectures[host], each.digest) for host, each in final.items()}
         if len(kinds) > len(dict(kinds)):
             what = f"{format_names(final)} have different images named {need.image}; {UNCHANGED}"

@@ -112,6 +112,7 @@ def load_revision(session: Session, project: str, folder: Path, choice: Choice) 
         what = f"revision {target.number} was deployed from {target.content.folder}"
         raise refusal(what, "run the command in that folder; if it has been renamed, give it that name again")
     _check_unsaved_mounts(target, kept[-1], choice.keep)
+    _check_outside_files(snapshot.inputs, choice.overwrite)
     _keep_files(snapshot, choice, kept[-1], {*target.fetched_since, *manifest.read(project).fetched})
     note(f"rolling back to revision {target.number}")
     source, inputs = _with_current_placement(session, snapshot) if choice.keep_placement else snapshot
@@ -141,19 +142,26 @@ def _check_unsaved_mounts(target: Revision, latest: Revision, keep: Collection[s
         )
 
 
-def _keep_files(snapshot: Snapshot, choice: Choice, latest: Revision, fetched: Collection[str]) -> None:
-    """Take today's version of the mounts in --keep. Raises Failed if another one may have been renewed."""
-    source, inputs = snapshot
+def _check_outside_files(inputs: Inputs, overwrite: Collection[str]) -> None:
+    """Raise Failed if a Compose or environment file outside the project's folder has changed."""
     folder = Path(inputs.folder)
-    before = inputs.digests()
     outside = (each for each in inputs.compose_reads if folder not in Path(each).parents)
-    edited = (each for each in outside if inputfiles.read_digest(Path(each), folder) != before[each])
-    if names := conflicts.unconfirmed(edited, inputs.folder, choice.overwrite):
+    edited = (
+        each for each in outside if inputfiles.read_digest(Path(each), folder) != inputs.files[each].digest
+    )
+    if names := conflicts.unconfirmed(edited, inputs.folder, overwrite):
         raise refusal(
             f"{format_names(names)} is outside the project's folder, and has changed since that revision",
             f"to roll it back too, add: {conflicts.flags(names)}",
             "to keep it, restore the other files yourself, and run meshctl compose up --all",
         )
+
+
+def _keep_files(snapshot: Snapshot, choice: Choice, latest: Revision, fetched: Collection[str]) -> None:
+    """Take today's version of the mounts in --keep. Raises Failed if another one may have been renewed."""
+    source, inputs = snapshot
+    folder = Path(inputs.folder)
+    before = inputs.digests()
     replaced = {key for key, digest in latest.content.files.items() if before.get(key, digest) != digest}
     unsure = set()
     single: dict[str, set[str]] = {}  # the services of each changed mount of one file

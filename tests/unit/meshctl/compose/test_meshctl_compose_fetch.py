@@ -1,4 +1,4 @@
-"""`compose fetch` and `compose rollback` in situations that the generated sequences lack."""
+"""`compose fetch`, `compose rollback` and the refusals of `up --all`, in situations that the generated sequences lack."""
 
 import shutil
 
@@ -121,6 +121,15 @@ def test_a_rollback_does_not_undo_an_older_failure_after_a_refused_deployment(sh
     shop.run("host1", "up --all", 1)
     shop.run("host1", "rollback")
     assert shop.password() == "1"
+
+
+def test_a_rollback_replaces_an_environment_file_outside_the_folder_only_on_request(shop):
+    for password in "23":
+        shop.write("host1", {"../live.env": f"PASSWORD={password}\n"})
+        shop.run("host1", "up --all --env-file ../live.env")
+    assert "live.env is outside the project's folder" in shop.run("host1", "rollback 2", 1)
+    shop.run("host1", "rollback 2 --overwrite ../live.env")
+    assert shop.password() == "2"
 
 
 def test_a_rollback_restores_a_mode(shop):

@@ -122,8 +122,10 @@ def test_the_user_chooses_when_the_origins_tag_moves(config, own, running):
 
 def test_build_deploys_an_image_that_was_just_made_by_hand_but_no_pulled_or_forgotten_one():
     assert chosen(NAMED, build=True, a=NEW, running={"b": OLD}) == "new new"
-    assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}) == "old old"
-    for own, request in ((PULLED_OLD, Request()), (OLD, recording(NEW, seen={"shop-api": Tag("old")}))):
+    reverted = recording(NEW, seen={"shop-api": Tag("new")})
+    assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}, request=reverted) == "old old"
+    replaced = recording(NEW, seen={"shop-api": Tag("old")})
+    for own, request in ((PULLED_OLD, reverted), (OLD, replaced), (OLD, recording(NEW))):
         with pytest.raises(Failed, match="a has another shop-api"):
             chosen(NAMED, build=True, a=own, running={"b": NEW}, request=request)
 
