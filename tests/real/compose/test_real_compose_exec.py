@@ -235,11 +235,12 @@ def test_only_a_lasting_crash_loop_fails_and_shows_the_log(first):
 
 
 def test_warnings_and_states_are_printed_once_in_any_locale(first):
-    write_service(first, "echo café ${UNSET}; exec sleep 999", "no")
+    write_service(first, "echo café; exec sleep 999", "no")
+    write([first], "compose.override.yaml", "version: '3'")
     ascii_only = "LC_ALL=C PYTHONUTF8=0 PYTHONCOERCECLOCALE=0"
     place([first], api=["host1", "host2"])
     said = first(f"{ascii_only} {UP}")
-    assert said.count("UNSET") == 1, said
+    assert said.count("is obsolete") == 1, said
     said = first(f"{ascii_only} meshctl compose down --all")
     assert said.count("Stopped") == 2, said
 
