@@ -111,7 +111,7 @@ def test_up_starts_no_second_database_on_the_volume_of_a_running_stack(shop):
         assert early.returncode == 1
         assert "still uses the volume db" in early.stdout
         assert not any(host.sh("docker ps -aq -f label=com.docker.compose.project") for host in shop.hosts)
-    shop.follow(GUIDE[SWITCH], downtime=True)
+    shop.follow(GUIDE[SWITCH].replace("up --all", "up --all --unset WEB_PORT"), downtime=True)
 
 
 def test_a_managers_warnings_follow_the_swarms_own_port_and_pool(shop):
