@@ -249,10 +249,11 @@ def _describe_result(project: str, host: str, services: list[str]) -> str:
 @repeatable_option("--keep", type=PATH, metavar="PATH", text="Leave a mounted file or folder as it is now.")
 @click.pass_context
 def roll_back(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
-    """Undo a failed deployment, or go back to a revision, on all hosts.
+    """Undo a failed deployment, or go back to a revision.
 
-    It deploys the last complete revision's files, variables and images as a new revision, and removes the
-    services that were added since. It restores no data and runs no job, but Compose runs the services' hooks.
+    It deploys the last complete revision's files, variables and images to all hosts as a new revision, and
+    removes the services that were added since. It restores no data and runs no job, but Compose runs the
+    services' hooks.
 
     If the last deployment was complete, it refuses unless you name a revision. So a script may run it after
     any failure of `up --all`.
