@@ -36,7 +36,8 @@ def shown(page: Path) -> list[str]:
     blocks = "".join(manual.examples(text)).splitlines()
     quoted = re.findall(r"`([^`\n]+)`", text)
     lines = [
-        re.sub(r" {2,}#.*| \.\.\.| &$| > ?\S+| \| (kubectl|grep) .*", "", each) for each in (*blocks, *quoted)
+        re.sub(r" {2,}#.*| \.\.\.| &$| > ?\S+| \| (kubectl|grep) .*| \|\| true|; then$", "", each)
+        for each in (*blocks, *quoted)
     ]
     lines = [part.replace("meshctl -o json ", "meshctl ") for each in lines for part in each.split(" && ")]
     return [found[0] for each in lines if (found := re.search(r"\bmeshctl [a-z].*", each))]
