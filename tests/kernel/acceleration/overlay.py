@@ -60,7 +60,12 @@ table bridge samples {{
     }}
 }}"""
 
-_IGNORE_SILENT_PORT = f"table inet quiet {{ chain input {{ type filter hook input priority 0; tcp dport {SILENT_PORT} drop; }}; }}"
+# A new IPv6 address causes MLD reports at random times, which the tests would count.
+_STAY_QUIET = f"""
+table inet quiet {{
+    chain input {{ type filter hook input priority 0; tcp dport {SILENT_PORT} drop; }}
+    chain output {{ type filter hook output priority 0; icmpv6 type mld2-listener-report drop; }}
+}}"""
 
 
 def load():
@@ -370,7 +375,7 @@ class Overlay:
             ip_batch(host.netns, f"link set {names.peer(each.id)} netns {each.netns.name} name eth0")
             sysctl(each.netns, "ipv4/icmp_ratemask", 0)
             sysctl(each.netns, "ipv6/icmp/ratelimit", 0)
-            each.netns.run("nft", _IGNORE_SILENT_PORT)
+            each.netns.run("nft", _STAY_QUIET)
             others = {self.client, self.neighbour, self.server} - {each}
             ip_batch(
                 each.netns,

@@ -48,6 +48,8 @@ class Site:
 
     def __init__(self, make_netns):
         self.router, self.asker, self.servers = make_netns(), make_netns(), [make_netns(), make_netns()]
+        # The router asks for a neighbour only three times, and not while its link-local address is tentative.
+        self.router.run("sysctl", "-qw", "net.ipv6.conf.default.accept_dad=0")
         for n, ns in enumerate((self.asker, *self.servers), 1):
             ip_batch(
                 self.router,
