@@ -225,9 +225,10 @@ class Distribution:
         if not (request.build and self._has_moved()) or self.need.image in request.keep:
             return False
         own = self.copies[self.origin]
+        dates = {each.digest: each.created for found in self.running.values() for each in found}
         # If no deployment has seen the tag, an older image may be a leftover, which ``check`` then refuses.
-        is_older = any(own.created < each.created for found in self.running.values() for each in found)
-        return own.is_local and (self.need.image in request.seen or not is_older)
+        is_leftover = own.digest not in dates and any(own.created < each for each in dates.values())
+        return own.is_local and (self.need.image in request.seen or not is_leftover)
 
     def _prefers_pull(self, host: str) -> bool:
         best = self.choice(host)

@@ -159,6 +159,11 @@ def test_only_a_revision_decides_between_replicas_that_differ():
     assert steps(NAMED, pull="always", **given) == "b pull, c pull"
 
 
+def test_build_gives_all_replicas_the_image_that_one_runs_even_if_the_cache_gave_it_an_old_date():
+    given = {"hosts": "a b", "a": OLD, "b": NEW, "running": {"a": OLD, "b": NEW}}
+    assert chosen(NAMED, build=True, **given) == "old old"
+
+
 def test_different_architectures_may_have_different_images_of_one_name():
     assert chosen(NAMED, hosts="b pi", b=OLD, pi=ARM) == "old arm"
 
