@@ -63,12 +63,12 @@ def write_project(folders, hosts, **service):
     place(folders, "balance = {app = false}", app=hosts)
 
 
-def build(folder, image, version):
-    folder(f"echo {version} >version; DOCKER_BUILDKIT=0 docker build -qt {image} .")
+def build(folder, image, version, options=""):
+    folder(f"echo {version} >version; DOCKER_BUILDKIT=0 docker build {options} -qt {image} .")
 
 
 def publish(folder, image, version):
-    build(folder, image, version)
+    build(folder, image, version, "--no-cache")  # the cache would give it the date of an earlier test's build
     folder(f"docker push -q {image} && docker rmi -f {image}")
 
 
