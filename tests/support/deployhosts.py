@@ -15,7 +15,6 @@ import subprocess
 import sys
 import time
 import typing
-from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,9 +31,15 @@ from meshctl.main import cli
 from meshctl.output import Invocation
 from tests.support.simulateddocker import Docker, DockerError
 
-CLOCK_REALTIME_COARSE = 5
-COARSE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which files get their times
+CLOCK_REALTIME_COARSE = 5  # files get their times from it
 type_hints = functools.cache(typing.get_type_hints)
+
+
+def wait_for_file_clock():
+    """Wait until a write would be dated after all containers' starts. File times lag by a few ms."""
+    now = time.time()
+    while time.clock_gettime(CLOCK_REALTIME_COARSE) <= now:
+        pass
 
 
 class Result(NamedTuple):
@@ -236,9 +241,7 @@ class Site:
         self.lost_message = lost_message
         with self.running(Process(host, self.disk / folder, exported)):
             done = CliRunner().invoke(cli, ["compose", *words], catch_exceptions=False)
-        now = time.time()
-        while time.clock_gettime(COARSE_CLOCK) <= now:  # so that the next edit is later than each container
-            pass
+        wait_for_file_clock()
         return Result(done.exit_code, done.output.replace(str(self.disk), ""))
 
     def restart_containers(self, host):
@@ -246,13 +249,7 @@ class Site:
             for each in host.docker.containers:
                 if each.state == "running":
                     each.start()
-
-    def wait_for_file_clock(self):
-        """Wait until a write would be dated after all containers' starts. File times lag by a few ms."""
-        starts = [each.started_at for host in self.hosts.values() for each in host.docker.containers]
-        latest = max((datetime.fromisoformat(each).timestamp() for each in starts), default=0)
-        while time.clock_gettime(CLOCK_REALTIME_COARSE) <= latest:
-            pass
+        wait_for_file_clock()
 
     def close(self):
         for host in self.hosts.values():

@@ -90,7 +90,6 @@ class User:
         path.parent.mkdir(parents=True, exist_ok=True)
         if not in_place:
             path.unlink(missing_ok=True)
-        self.site.wait_for_file_clock()
         path.write_text(text)
         if name == "certs/key":
             path.chmod(0o600)
@@ -111,7 +110,6 @@ class User:
         for host, each in self.rules.containers():
             if each.service == "auth" and each.state == "running" and each.path(REWRITTEN).is_file():
                 text = f"{each.path(REWRITTEN).read_text().strip()}-{self.new_edit(REWRITTEN)}"
-                self.site.wait_for_file_clock()
                 each.path(REWRITTEN).write_text(f"{text}\n")
                 self.say(host, f"auth rewrites {REWRITTEN}: {text}")
 
