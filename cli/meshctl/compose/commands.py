@@ -232,9 +232,10 @@ def _check_revision(client: Client, me: str, now: hosts.Source, given: Selection
             f"to get it, run: meshctl compose fetch {latest}",
             "to run this folder's files instead, add: --overwrite .",
         )
-    for number, last in snapshots.recent_sources(name).items():
+    if recent := snapshots.recent_sources(name):
         now = now._replace(variables=inputs.find_variables(now.command, hosts.user_environment()))
-        conflicts.check_settings(number, last, now, given, options.unset)
+        for number, last in recent.items():
+            conflicts.check_settings(number, last, now, given, options.unset)
 
 
 def _describe_result(project: str, host: str, services: list[str]) -> str:

@@ -10,7 +10,7 @@ import msgspec
 
 from meshctl.compose.deploy import conflicts, snapshots
 from meshctl.compose.deploy.snapshots import Snapshot
-from meshctl.compose.files import history, inputfiles, inputmounts, manifest
+from meshctl.compose.files import history, inputcopies, inputfiles, inputmounts, manifest
 from meshctl.compose.files.inputs import Inputs, add_mount
 from meshctl.compose.files.selection import Selection
 from meshctl.compose.local import lock
@@ -146,10 +146,7 @@ def _check_outside_files(inputs: Inputs, overwrite: Collection[str]) -> None:
     """Raise Failed if a Compose or environment file outside the project's folder has changed."""
     folder = Path(inputs.folder)
     outside = (each for each in inputs.compose_reads if folder not in Path(each).parents)
-    edited = (
-        each for each in outside if inputfiles.read_digest(Path(each), folder) != inputs.files[each].digest
-    )
-    if names := conflicts.unconfirmed(edited, inputs.folder, overwrite):
+    if names := conflicts.unconfirmed(inputcopies.edited_files(inputs, outside), inputs.folder, overwrite):
         raise refusal(
             f"{format_names(names)} is outside the project's folder, and has changed since that revision",
             f"to roll it back too, add: {conflicts.flags(names)}",

@@ -123,19 +123,20 @@ def affected_services(inputs: Inputs, changes: list[Change]) -> set[str]:
 def require_unchanged(inputs: Inputs) -> None:
     """Raise Failed if a file that Compose reads has been edited since ``install``."""
     links = {path for path, each in inputs.files.items() if stat.S_ISLNK(each.mode) and not each.is_mounted}
-    if edited := _edited(inputs, inputs.compose_reads | links):
+    if edited := forbidden_files(inputs) | edited_files(inputs, inputs.compose_reads | links):
         raise Failed(f"{format_names(edited)} was edited during the deployment", REPEAT)
 
 
 def _require_source_unchanged(inputs: Inputs) -> None:
-    if edited := _edited(inputs, inputs.files):
+    if edited := forbidden_files(inputs) | edited_files(inputs, inputs.files):
         hint = f"{REPEAT}; if a program keeps writing there, name the mount in the placement's `data`"
         raise Failed(f"{min(edited)} was edited during the deployment; no container was changed", hint)
 
 
-def _edited(inputs: Inputs, paths: Iterable[str]) -> set[str]:
-    present = {path: inputfiles.read_digest(Path(path), Path(inputs.folder)) for path in paths}
-    return forbidden_files(inputs) | {path for path in present if present[path] != inputs.files[path].digest}
+def edited_files(inputs: Inputs, paths: Iterable[str]) -> set[str]:
+    """Return those of the paths at which this host lacks the inputs' version."""
+    folder = Path(inputs.folder)
+    return {each for each in paths if inputfiles.read_digest(Path(each), folder) != inputs.files[each].digest}
 
 
 def plan_changes(inputs: Inputs, last: Manifest) -> list[Change]:
