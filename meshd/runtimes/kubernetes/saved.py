@@ -13,6 +13,7 @@ import structlog
 
 from meshd.runtimes.kubernetes.protocol import Update
 from meshd.runtimes.kubernetes.tables import PodInterface
+from meshd.system.storage import files
 
 log = structlog.get_logger("meshd.kubernetes")
 
@@ -68,10 +69,9 @@ class SavedRules:
     def compact_log(self) -> None:
         """Replace the log by a snapshot."""
         with self._delete_on_write_error():
-            temporary = self.path.with_suffix(".tmp")
-            temporary.touch(0o600)
-            self._room = SLACK_BYTES + temporary.write_bytes(b"".join(_encode_json_lines(self._snapshot())))
-            temporary.replace(self.path)
+            snapshot = b"".join(_encode_json_lines(self._snapshot()))
+            files.replace(self.path, [snapshot])
+            self._room = SLACK_BYTES + len(snapshot)
 
     @contextlib.contextmanager
     def _delete_on_write_error(self) -> Iterator[None]:

@@ -6,7 +6,7 @@ Errors carry a hint for the operator. Appending to the journal is done in journa
 import contextlib
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from meshd.errors import ConfigError, StateError
@@ -77,11 +77,16 @@ def read_config_text(path: Path) -> str:
 
 def write(path: Path, text: str) -> None:
     """Atomically replace the file at ``path`` with ``text``, using mode 0600. Raises StateError."""
-    temporary = path.with_name(f"{path.name}.tmp")
     with as_state_errors(path):
-        os.close(write_and_keep_open(temporary, text.encode()))
-        temporary.replace(path)
-        sync_dir(path.parent)
+        replace(path, [text.encode()])
+
+
+def replace(path: Path, pieces: Iterable[bytes]) -> None:
+    """Atomically replace the file at ``path`` with ``pieces``, using mode 0600. Raises OSError."""
+    temporary = path.with_name(f"{path.name}.tmp")
+    os.close(write_and_keep_open(temporary, pieces))
+    temporary.replace(path)
+    sync_dir(path.parent)
 
 
 def restore_text(path: Path, kept: bytes) -> None:
@@ -94,13 +99,14 @@ def restore_text(path: Path, kept: bytes) -> None:
     write(path, kept.decode(errors="replace"))
 
 
-def write_and_keep_open(path: Path, data: bytes) -> int:
+def write_and_keep_open(path: Path, pieces: Iterable[bytes]) -> int:
     """Write and fsync a file, and return its descriptor, positioned at the end. Raises OSError."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
-        view = memoryview(data)
-        while view:
-            view = view[os.write(fd, view) :]
+        for piece in pieces:
+            view = memoryview(piece)
+            while view:
+                view = view[os.write(fd, view) :]
         os.fsync(fd)
     except BaseException:
         os.close(fd)

@@ -97,7 +97,7 @@ class Journal:
 
     def _put(self, path: Path, data: bytes) -> None:
         """Replace a file with ``data``, keeping the old file under the suffix REPLACED."""
-        os.close(write_and_keep_open(path.with_suffix(".tmp"), data))
+        os.close(write_and_keep_open(path.with_suffix(".tmp"), [data]))
         _hardlink_with_suffix(path, REPLACED)
         path.with_suffix(".tmp").replace(path)
         sync_dir(self.directory)
@@ -182,8 +182,8 @@ class Journal:
         until the snapshot that replaces it is durable. Raises OSError, in which case the old journal remains
         in use.
         """
-        os.close(write_and_keep_open(self._snapshot.with_suffix(".tmp"), pack_snapshot(items)))
-        fd = write_and_keep_open(self._path.with_suffix(".tmp"), JOURNAL_MAGIC)
+        os.close(write_and_keep_open(self._snapshot.with_suffix(".tmp"), [pack_snapshot(items)]))
+        fd = write_and_keep_open(self._path.with_suffix(".tmp"), [JOURNAL_MAGIC])
         try:
             _hardlink_with_suffix(self._snapshot, ".prev")
             self._snapshot.with_suffix(".tmp").replace(self._snapshot)

@@ -12,6 +12,7 @@ import structlog
 
 from meshd.features.policy.domains.lookups import GRACE_S, LAPSED, TTL_MAX_S, EndpointDnsAnswers
 from meshd.model import EndpointId, PackedIp
+from meshd.system.storage import files
 
 log = structlog.get_logger("meshd.policy")
 
@@ -30,9 +31,7 @@ def save(folder: Path, id_: EndpointId, lookups: EndpointDnsAnswers | None, cloc
     now, wall = clocks()
     saved = [(ip, name, until and until - now + wall) for (ip, name), until in lookups.expiry.items()]
     folder.mkdir(mode=0o700, exist_ok=True)
-    temporary = folder / "new"
-    temporary.write_bytes(msgspec.msgpack.encode(saved))
-    temporary.replace(path)
+    files.replace(path, [msgspec.msgpack.encode(saved)])
 
 
 def load(folder: Path, clocks: Clocks) -> dict[EndpointId, EndpointDnsAnswers]:
