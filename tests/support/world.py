@@ -19,6 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd import __version__
+from meshd.core.plan.endpoint_kinds import kind_reserving
 from meshd.core.state.capabilities import SUPPORTED
 from meshd.core.state.store import Store
 from meshd.core.swim.members import State
@@ -40,9 +41,8 @@ SECRET = b"s" * 32
 
 async def attach(cluster, request, owner="", **more):
     """Check a request and attach the endpoint, as every caller in the daemon does."""
-    return await attach_checked(
-        cluster.features.endpoints.ctx, (await check(request))._replace(owner=owner, **more)
-    )
+    checked = await check(request, kind_reserving(request.ifname))
+    return await attach_checked(cluster.features.endpoints.ctx, checked._replace(owner=owner, **more))
 
 
 def unsigned(item):

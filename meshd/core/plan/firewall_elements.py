@@ -13,9 +13,9 @@ from meshd.core.plan.elements import (
     set_name_for_ip,
     virtual_ip_element,
 )
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.objects import Link
 from meshd.core.plan.publish import PublishedPortRange, parse_skipping_unknown
-from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.core.state.networks.encrypted import is_encrypted
@@ -111,7 +111,7 @@ def allowed_source_elements(
     for ip in ips:
         elements[build_element(set_name_for_ip("ips", ip), name, mac + FRAME_TYPE[len(ip)], ip)] = b""
         elements[build_element(set_name_for_ip("targets", ip), name, ip)] = b""
-    if endpoint.ifname == GUEST_IFNAME:
+    if kind_of(endpoint) is EndpointKind.GUEST:
         elements[build_element("guests", name)] = b""
     if FORWARDING in allowed:
         elements[build_element("forwarding", name, mac)] = b""

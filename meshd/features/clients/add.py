@@ -10,7 +10,7 @@ import msgspec
 import trio
 
 from meshd import shell
-from meshd.core.plan import names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.publish import PublishedPortRange
 from meshd.core.plan.reserved_numbers import CLIENT_PORTS
 from meshd.core.state import labels
@@ -136,7 +136,7 @@ def check_supports_clients(facts: Network) -> None:
 def check_has_no_hosts(tables: Tables, endpoints: Iterable[Endpoint]) -> None:
     """Raise Conflict if one of a network's endpoints is a host's own."""
     for each in endpoints:
-        if each.ifname == names.host(each.network):
+        if kind_of(each) is EndpointKind.HOST:
             network = tables.network_name(each.network)
             host = tables.host_name(each.host)
             raise Conflict(

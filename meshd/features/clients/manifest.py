@@ -10,8 +10,8 @@ from typing import NamedTuple
 import msgspec
 
 from meshd import shell
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state import labels
-from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.apply.lines import Place
 from meshd.features.apply.output import TomlWriter
@@ -97,7 +97,7 @@ class ClientSection(Section):
             run.report("remove", "client", f"{shape.network}/{shape.name}", f"on {shape.host}")
             if target := self._targets.get(shape.network):
                 for id_, endpoint in target.endpoints.items():
-                    if (endpoint.ifname, endpoint.name) == (CLIENT_IFNAME, shape.name):
+                    if kind_of(endpoint) is EndpointKind.CLIENT and endpoint.name == shape.name:
                         target.departing.add(id_)
 
     def _check_hosts_answer(self, source: SourceFile) -> None:

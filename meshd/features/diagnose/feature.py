@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from meshd.core.state.labels import DOCKER_IFNAME
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.store import Change
 from meshd.features.base import Feature
 from meshd.features.diagnose.context import CLOCK, DoctorContext, TraceContext
@@ -77,7 +77,7 @@ class DiagnoseFeature(Feature):
         if (
             change.body is None
             and isinstance(gone := change.former, Endpoint)
-            and gone.ifname == DOCKER_IFNAME
+            and kind_of(gone) is EndpointKind.DOCKER
         ):
             self.removals[gone.host] = self.cluster.clock.now()
 

@@ -18,6 +18,7 @@ from ipaddress import ip_address, ip_network
 import structlog
 
 from meshd.core.plan import names, recovered
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.objects import Link
 from meshd.core.plan.recovered import RunningEndpoint
 from meshd.features.endpoints import originals
@@ -236,7 +237,7 @@ async def _adopt_or_release_unattached(ctx: EndpointContext) -> None:
             continue
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
         if there and not twins:
-            own = body.ifname == names.host(body.network)
+            own = kind_of(body) is EndpointKind.HOST
             found = RunningEndpoint(
                 id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips, own=own
             )

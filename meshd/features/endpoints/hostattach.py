@@ -10,7 +10,7 @@ import msgspec
 
 from meshd import shell
 from meshd.core.plan import names
-from meshd.core.state.attachments import CLIENT_IFNAME
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.names import name_and_aliases
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.lan import LAN_DRIVERS
@@ -107,7 +107,7 @@ def _name_clash(ctx: EndpointContext, network: NetworkId, name: str) -> str:
     if any((each.network, each.name) == (network, name) for each in ctx.address_ctx.served.services.values()):
         return f"{taken} leads to a service, and not to this host"
     for each in (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network)):
-        if each.ifname != names.host(network) and name in name_and_aliases(each):
+        if kind_of(each) is not EndpointKind.HOST and name in name_and_aliases(each):
             return f"{taken} also leads to endpoint {each.name} on {cluster.host_name(each.host)}"
     return ""
 
@@ -134,7 +134,7 @@ def _check_supports_hosts(network: Network) -> None:
 def _check_has_no_clients(tables: Tables, network: NetworkId) -> None:
     """Raise Conflict if the network has WireGuard clients, which must reach no host."""
     endpoints = (tables.endpoints[id_] for id_ in tables.endpoints.on(network))
-    if clients := sorted(each.name for each in endpoints if each.ifname == CLIENT_IFNAME):
+    if clients := sorted(each.name for each in endpoints if kind_of(each) is EndpointKind.CLIENT):
         name = tables.network_name(network)
         raise Conflict(
             f"network {name} has WireGuard clients ({text_first(clients, CLIENTS_NAMED)}), "

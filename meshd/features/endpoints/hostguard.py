@@ -1,9 +1,9 @@
 """Limits what reaches a host through its own endpoint on an overlay: the tables ``meshd_host``.
 
 WireGuard clients must reach no host. `attach --host` and `client add` refuse each other, but a network can
-get both anyway: at the same moment, during a partition, or from a member with release 0.2.2161 or earlier.
-So the attached host drops the clients' packets itself. The reconciler writes these elements before a client's
-FDB entry, without which the bridge accepts none of its frames.
+get both anyway: at the same moment, or during a partition. So the attached host drops the clients' packets
+itself. The reconciler writes these elements before a client's FDB entry, without which the bridge accepts
+none of its frames.
 
 The endpoint also accepts packets only for its own addresses. Otherwise a container on any host could use it
 as a router to this host's other addresses and LAN. Networks with --host-access have neither limit.
@@ -18,8 +18,8 @@ from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.core.plan import names
 from meshd.core.plan.elements import SetSpec, set_name_for_ip
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.store import Change
 from meshd.model import Endpoint, EndpointId, Kind, text_first
 from meshd.system.agent.cluster import Cluster
@@ -89,9 +89,9 @@ class HostGuard:
         endpoint = change.body
         changed = self._own.pop(id_, None) or self._clients.pop(id_, None)
         if isinstance(endpoint, Endpoint):
-            if endpoint.ifname == CLIENT_IFNAME:
+            if kind_of(endpoint) is EndpointKind.CLIENT:
                 changed = self._clients[id_] = endpoint
-            elif endpoint.host == self._cluster.me and endpoint.ifname == names.host(endpoint.network):
+            elif endpoint.host == self._cluster.me and kind_of(endpoint) is EndpointKind.HOST:
                 changed = self._own[id_] = endpoint
         if changed:
             self._update_elements()

@@ -9,6 +9,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_reserving
 from meshd.core.plan.publish import PublishedPortRange
 from meshd.core.state.labels import Labels, from_mapping
 from meshd.core.state.networks import allowed
@@ -122,10 +123,13 @@ class AttachedEndpoint(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-async def check(request: AttachRequest) -> CheckedRequest:
+async def check(request: AttachRequest, kind: EndpointKind = EndpointKind.CONTAINER) -> CheckedRequest:
     """Parse a request and run the checks that do not depend on its network. Raises BadRequest."""
     if request.ifname in IFNAMES_TAKEN:
         what = f"ifname: {request.ifname} cannot be an endpoint's interface"
+        raise BadRequest(what, "use a name such as eth0")
+    if (owner := kind_reserving(request.ifname)) is not kind:
+        what = f"the interface name {request.ifname} is reserved for {owner.value}; nothing was changed"
         raise BadRequest(what, "use a name such as eth0")
     mac = None if request.mac is None else _parse_mac(request.mac)
     allow = allowed.parse_permissions(",".join(request.allow)) if request.allow else ()

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from meshd.config import GUEST_HANDOVER_S
 from meshd.core.plan.changes.stale_flows import FlowInvalidatingChanges
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.addresses.singles import occupied_indices
-from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.store import Change
 from meshd.model import Endpoint, EndpointId
 from meshd.system.agent.cluster import Cluster
@@ -47,7 +47,9 @@ class StaleFlowCleaner:
             and before.created_ms == after.created_ms
         )
         if isinstance(before, Endpoint) and not is_same and self._may_have_local_flows(change, before):
-            spared_until = self._cluster.clock.now() + GUEST_SPARED_S if before.ifname == GUEST_IFNAME else 0
+            spared_until = (
+                self._cluster.clock.now() + GUEST_SPARED_S if kind_of(before) is EndpointKind.GUEST else 0
+            )
             former = _EndpointIdentity(id_, before.mac, before.created_ms, spared_until)
             self._released |= dict.fromkeys(before.ips, former)
             # The record of the address's next holder may have overtaken the tombstone.

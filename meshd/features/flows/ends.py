@@ -7,12 +7,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from meshd.core.plan import names, portranges, publish
+from meshd.core.plan import portranges, publish
 from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.plan.elements import PROTOCOL_NAMES
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state import compose, pods
-from meshd.core.state.attachments import CLIENT_IFNAME
-from meshd.core.state.labels import DOCKER_IFNAME
 from meshd.core.state.names import name_and_aliases
 from meshd.core.state.networks.vips import packed_vips
 from meshd.features.diagnose.stopped import StoppedContainer
@@ -90,13 +89,13 @@ class Ends:
         """Build the lookup tables."""
         owners: dict[str, object] = {}
         for id_, endpoint in self.endpoints.items():
-            owner = (endpoint.host, endpoint.name) if endpoint.ifname == DOCKER_IFNAME else id_
+            owner = (endpoint.host, endpoint.name) if kind_of(endpoint) is EndpointKind.DOCKER else id_
             self._ambiguous |= {
                 name for name in name_and_aliases(endpoint) if owners.setdefault(name, owner) != owner
             }
             for ip in endpoint.ips:
                 self._holders[endpoint.network, ip] = self._holders[None, ip] = id_
-            if endpoint.ifname == names.host(endpoint.network):
+            if kind_of(endpoint) is EndpointKind.HOST:
                 self._own_names[endpoint.host] += [*name_and_aliases(endpoint), *map(text_ip, endpoint.ips)]
             if endpoint.published:
                 self._publishers[endpoint.host].append(id_)
@@ -202,9 +201,9 @@ class Ends:
     def describe_endpoint(self, id_: EndpointId, endpoint: Endpoint) -> End:
         """Describe an endpoint, which may have ended."""
         host = self.of(endpoint.host)
-        if endpoint.ifname == names.host(endpoint.network):
+        if kind_of(endpoint) is EndpointKind.HOST:
             return host
-        kind: PartyKind = "client" if endpoint.ifname == CLIENT_IFNAME else "endpoint"
+        kind: PartyKind = "client" if kind_of(endpoint) is EndpointKind.CLIENT else "endpoint"
         ids = [text_id(id_)[:length] for length in (8, 12, None)]
         network = self.network_names.get(endpoint.network, "")
         end = describe_container_end(

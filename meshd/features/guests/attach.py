@@ -5,6 +5,7 @@ from typing import Annotated
 import msgspec
 import trio
 
+from meshd.core.plan.endpoint_kinds import EndpointKind
 from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import BadRequest, InUse, NotFound
@@ -51,7 +52,9 @@ async def check_request(body: GuestRequest, network: Item) -> CheckedRequest:
         )
     shared = {key: getattr(body, key) for key in body.__struct_fields__ if key not in ("tap", "takeover")}
     netns = request.Netns(UNKNOWN_NETNS)
-    return await request.check(request.AttachRequest(netns=netns, ifname=GUEST_IFNAME, **shared))
+    return await request.check(
+        request.AttachRequest(netns=netns, ifname=GUEST_IFNAME, **shared), EndpointKind.GUEST
+    )
 
 
 async def attach_guest(

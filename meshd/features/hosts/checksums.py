@@ -22,7 +22,7 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.core.plan import names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.model import HostId, NetworkId, text_first, text_ip
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
@@ -123,7 +123,7 @@ def _host_access_addresses(tables: Tables, network: NetworkId, host: HostId) -> 
     """Return the addresses of a host's --host-access endpoint on a network, keyed by length in bytes."""
     for id_ in tables.endpoints.at(network, host):
         endpoint = tables.endpoints[id_]
-        if endpoint.ifname == names.host(network):
+        if kind_of(endpoint) is EndpointKind.HOST:
             return {len(ip): ip for ip in endpoint.ips}
     return {}
 

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 import msgspec
 
 from meshd import shell
-from meshd.core.plan import names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state import edits
 from meshd.core.state.edits import ROUND
 from meshd.core.state.networks.kubernetes import is_kubernetes
@@ -74,8 +74,7 @@ def blocking_endpoints(tables: Tables, network: Item, endpoints: Iterable[Endpoi
     """Return those of a network's endpoints that keep it from being removed."""
     if not is_kubernetes(networks.settings_from_record(network)):
         return list(endpoints)
-    host_device = names.host(network.id)
-    return [id_ for id_ in endpoints if tables.endpoints[id_].ifname != host_device]
+    return [id_ for id_ in endpoints if kind_of(tables.endpoints[id_]) is not EndpointKind.HOST]
 
 
 def _describe_hosts_using(tables: Tables, using: Counter[HostId]) -> list[str]:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Set
 
 import msgspec
 
-from meshd.core.plan import names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state import pods
 from meshd.features.policy.nftables.classes import SetMultimap
 from meshd.model import Endpoint, EndpointId, HostId
@@ -195,4 +195,4 @@ class PodPolicyState:
 
 
 def _is_node_endpoint(endpoint: Endpoint) -> bool:
-    return endpoint.ifname == names.host(endpoint.network) and not pods.is_pod(endpoint)
+    return kind_of(endpoint) is EndpointKind.HOST and not pods.is_pod(endpoint)

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Set
 
-from meshd.core.plan import names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.publish import LocalPublishedPorts
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.usage import IndexUsageTracker
@@ -108,7 +108,7 @@ class Tables(ABC):
     def has_containers(self, network: NetworkId, host: HostId | None = None) -> bool:
         """Return whether a network has endpoints, on one host or on any. --host-access does not count."""
         ids = self.endpoints.on(network) if host is None else self.endpoints.at(network, host)
-        return any(self.endpoints[id_].ifname != names.host(network) for id_ in ids)
+        return any(kind_of(self.endpoints[id_]) is not EndpointKind.HOST for id_ in ids)
 
     def _in_use(self, twins: Set[NetworkId]) -> set[NetworkId]:
         """Return those of the networks with one name that are in use.

@@ -5,7 +5,7 @@ import socket
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from meshd.core.plan import names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state import pods
 from meshd.core.state.kubeservices import IPVS_DEVICE
 from meshd.core.state.networks.kubernetes import is_kubernetes
@@ -61,12 +61,11 @@ def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
 def _check_node_host_access(tables: Tables, network: NetworkId) -> Finding:
     """Check that every live host has a --host-access endpoint on the pod network, to reach the pods."""
     name = tables.networks[network].name
-    device = names.host(network)
     endpoints = tables.endpoints
     missing = sorted(
         tables.host_name(host)
         for host in tables.alive()
-        if not any(endpoints[id_].ifname == device for id_ in endpoints.at(network, host))
+        if not any(kind_of(endpoints[id_]) is EndpointKind.HOST for id_ in endpoints.at(network, host))
     )
     if not missing:
         return Finding("Kubernetes network", OK, f"every live host has an address on {name}")

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from meshd import shell
 from meshd.core.plan import portranges
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state import compose, labels
 from meshd.core.state.names import name_and_aliases
 from meshd.features.diagnose.checks.path import check_container_path
@@ -77,7 +78,7 @@ def no_backends_fault(tables: Tables, service: Service, symptom: str) -> Fault:
     listing = shell.meshctl("endpoint", "ls", "-o", "wide", "--network", network)
     remedy = f"start a backend that has {wanted}; to list the endpoints: {listing}"
     endpoints = [tables.endpoints[id_] for id_ in sorted(tables.endpoints.on(service.network))]
-    if service.selector and any(each.ifname == labels.DOCKER_IFNAME for each in endpoints):
+    if service.selector and any(kind_of(each) is EndpointKind.DOCKER for each in endpoints):
         remedy = (
             "Docker labels need a prefix, "
             f"as in {labels.docker_run_label_options(service.selector)}; {remedy}"

@@ -11,11 +11,10 @@ import trio
 from msgspec.structs import replace
 
 from meshd import shell
-from meshd.core.plan import names
 from meshd.core.plan.desired import BRIDGED_DRIVERS
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.state import compose
-from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.labels import Labels
 from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS
 from meshd.core.state.networks import vips
@@ -454,8 +453,8 @@ def endpoint_as_path_end(tables: Tables, id_: EndpointId, family: int = 0) -> En
     endpoint = tables.endpoints[id_]
     ip = min(endpoint.ips, key=lambda each: len(each) != family, default=b"")
     end = replace(host_as_path_end(tables, endpoint.host), name=endpoint.name or id_.hex()[:8])
-    end = replace(end, is_guest=endpoint.ifname == GUEST_IFNAME)
-    is_host = endpoint.ifname == names.host(endpoint.network)
+    end = replace(end, is_guest=kind_of(endpoint) is EndpointKind.GUEST)
+    is_host = kind_of(endpoint) is EndpointKind.HOST
     return replace(
         end, ip=text_ip(ip) if ip else "", id=id_.hex(), mac=endpoint.mac.hex(":"), is_host=is_host
     )

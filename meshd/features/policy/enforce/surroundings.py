@@ -8,6 +8,7 @@ import structlog
 
 from meshd.core.plan import names
 from meshd.core.plan.elements import IFNAME_BYTES
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.networks.allowed import FORWARDING, effective_permissions
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.vips import packed_vips
@@ -46,7 +47,6 @@ def collect_surroundings(
     for network_id in cluster.endpoints.networks_of(cluster.me):
         if (network := cluster.networks.get(network_id)) is None:
             continue
-        host_device = names.host(network_id)
         has_pods = is_kubernetes(network)
         local = cluster.endpoints.at(network_id, cluster.me)
         # A container that routes brings outside peers across the bridge, where conntrack may not see them.
@@ -56,7 +56,7 @@ def collect_surroundings(
             holders[port] = id_
             if has_pods and id_ not in isolated:
                 pods.add(port)
-            if cluster.endpoints[id_].ifname == host_device:
+            if kind_of(cluster.endpoints[id_]) is EndpointKind.HOST:
                 host_ports.add(port)
             elif has_pods or not has_router:
                 routed[port] = cluster.endpoints[id_].ips
@@ -69,7 +69,7 @@ def collect_surroundings(
             for ip in endpoint.ips:
                 holders[ip] = id_
             # A node's address stands for its NodePorts' clients, and br_netfilter shows them to conntrack.
-            if not (has_pods and cluster.bridge_netfilter and endpoint.ifname == host_device):
+            if not (has_pods and cluster.bridge_netfilter and kind_of(endpoint) is EndpointKind.HOST):
                 neighbours.update(endpoint.ips)
     if not cluster.may_delete_unrecorded():
         return Surroundings(pods=pods)

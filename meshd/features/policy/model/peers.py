@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from meshd.core.plan import names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.internet import is_public
 from meshd.core.state.names import name_and_aliases
 from meshd.model import Endpoint, Network
@@ -41,7 +42,7 @@ class FlowPeer(NamedTuple):
 
 def peer_from_endpoint(endpoint: Endpoint, ip: bytes = b"") -> FlowPeer:
     """Describe an endpoint as one end of a flow that uses its address ``ip``."""
-    if endpoint.ifname == names.host(endpoint.network):
+    if kind_of(endpoint) is EndpointKind.HOST:
         return FlowPeer(PeerRole.HOST, ip)
     return FlowPeer(
         PeerRole.ENDPOINT, ip, tuple(name_and_aliases(endpoint)), endpoint.labels, endpoint.labels_pending

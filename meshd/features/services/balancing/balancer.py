@@ -7,11 +7,11 @@ import math
 from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
 
-from meshd.core.plan import names, portranges
+from meshd.core.plan import portranges
 from meshd.core.plan.elements import Elements
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex
-from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.indexed import discard_nested, pop_nested
 from meshd.core.state.readiness import Flows
@@ -131,7 +131,7 @@ class Balancer:
         ):
             for service in list(self._routed_for[id_]):
                 self._unroute_backend(service, id_)
-            if before.ifname == GUEST_IFNAME:
+            if kind_of(before) is EndpointKind.GUEST:
                 self.gone_guests |= dict.fromkeys(before.ips, math.inf)
             elif before.host != self._me:  # the reconciler already clears conntrack for local endpoints
                 self.gone.update(before.ips)
@@ -226,7 +226,7 @@ class Balancer:
         if endpoint is not None and endpoint.host == self._me and endpoint.network in self._served.networks:
             network = endpoint.network
             changed = {id_: endpoint}
-            if endpoint.ifname == names.host(network):
+            if kind_of(endpoint) is EndpointKind.HOST:
                 self._own[network] = id_
                 changed = {
                     each: self._endpoints[each] for each in self._endpoints.at(network, self._me)

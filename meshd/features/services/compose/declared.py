@@ -17,7 +17,7 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import portranges
-from meshd.core.state import labels
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, MeshdError, OldVersion
 from meshd.features.services import manage
@@ -207,7 +207,7 @@ class DeclaredServices:
         """
         service = self._table[id_]
         backends = self._table.backends(id_)
-        only_docker = all(each.endpoint.ifname == labels.DOCKER_IFNAME for each in backends)
+        only_docker = all(kind_of(each.endpoint) is EndpointKind.DOCKER for each in backends)
         return only_docker and not (service.manual or service.selector)
 
     async def _remove_if_dropped(self, id_: ServiceId) -> bool:

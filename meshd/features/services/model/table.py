@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from typing import TypeVar
 
-from meshd.core.plan import names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state import compose, labels, readiness
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.names import name_and_aliases
@@ -33,7 +33,7 @@ def service_id(network: NetworkId, name: str) -> ServiceId:
 
 def is_backend_of(service: Service, endpoint: Endpoint) -> bool:
     """Return whether an endpoint is one of the service's backends. A --host-access endpoint never is."""
-    if endpoint.network != service.network or endpoint.ifname == names.host(service.network):
+    if endpoint.network != service.network or kind_of(endpoint) is EndpointKind.HOST:
         return False
     if compose.identity_from_labels(
         endpoint.labels
@@ -55,7 +55,7 @@ def declared_name(endpoint: Endpoint) -> str:
 
 def may_have_unrecorded_label(endpoint: Endpoint) -> bool:
     """Return whether an earlier version of meshd read the container's label, and so did not record it."""
-    is_dockers = endpoint.ifname == labels.DOCKER_IFNAME
+    is_dockers = kind_of(endpoint) is EndpointKind.DOCKER
     return is_dockers and endpoint.declares is None and not endpoint.labels_pending
 
 

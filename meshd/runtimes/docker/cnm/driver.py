@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from meshd.core.plan.endpoint_kinds import EndpointKind
 from meshd.core.plan.recovered import is_recovered
 from meshd.core.plan.source_routing import has_default_route
 from meshd.core.state import labels
@@ -141,7 +142,7 @@ async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cn
     if docker.endpoint_of(cluster, request.NetworkID, request.EndpointID) not in cluster.endpoints:
         # Apply --driver-opt only on the first call: the endpoint may have been renamed since.
         body |= options
-    checked = await check(decode(msgspec.json.encode(body), AttachRequest))
+    checked = await check(decode(msgspec.json.encode(body), AttachRequest), EndpointKind.DOCKER)
     ips = layout.parse_requested_ips(checked.request.ips)
     await _detach_stale_holders(ctx.endpoint_ctx, network, ips, request)
     owner = docker.attachment_owner(request.NetworkID, request.EndpointID)

@@ -67,6 +67,13 @@ async def test_the_kernels_own_interface_names_are_refused(ifname):
         await check(decoded(ifname=ifname))
 
 
+@pytest.mark.parametrize("ifname", ["eth", "meshd-client", "meshd-guest", "mox0123abcd", "ms0123abcd"])
+async def test_a_container_cannot_pass_for_another_kind_of_endpoint_by_its_interface_name(ifname):
+    with pytest.raises(BadRequest, match=f"{ifname} is reserved for"):
+        await check(decoded(ifname=ifname))
+    assert (await check(decoded(ifname=f"{ifname}0"))).request.ifname == f"{ifname}0"
+
+
 @pytest.mark.parametrize("mac", ["00:00:00:00:00:01", "FE:AB:cd:00:00:00"])
 async def test_any_unicast_mac_is_taken_in_either_case(mac):
     assert (await check(decoded(mac=mac))).mac.hex(":") == mac.lower()
