@@ -8,7 +8,7 @@ A script is written once, with all its rules. The kernel gets it without:
 * the rules that end in ``# with A, B``, unless one of those conditions holds. ``@m_name`` holds while that
   optional set has elements, and ``inet _name`` while this cluster's table ``inet meshd_name`` exists;
 * the base chains that have no rules left, the chains that no rule leads to, and the empty optional sets that
-  no rule names.
+  no rule names. A chain that is written without any rules is a marker, and stays.
 
 Tables start in the first column, their chains and sets after one tab, and each rule has a line of its own.
 """
@@ -63,8 +63,8 @@ class NftScriptPruner:
         unused = self._optional - holding - {each for name in reached for each in _SET.findall(chains[name])}
 
         def remains(block: re.Match[str]) -> str:
-            kind, name, _ = block.groups()
-            if kind == "chain":
+            kind, name, body = block.groups()
+            if kind == "chain" and body:
                 return f"\tchain {name} {{\n{chains[name]}\t}}\n\n" if name in reached else ""
             return "" if f"@{name}" in unused else block[0]
 

@@ -10,7 +10,7 @@ import pytest
 
 from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.core.plan.elements import build_element, set_declarations
-from meshd.core.plan.firewall import render, script_with_elements
+from meshd.core.plan.firewall import render
 from meshd.core.plan.firewall_elements import member_vtep_elements
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nftelements, nfttool, probe_matches
@@ -289,15 +289,6 @@ def test_a_text_that_nft_refuses_leaves_the_old_tables(host):
     with pytest.raises(KernelError, match=r"was not changed.*syntax error"):
         host.call(host.firewall.set, "table inet meshd { nonsense }")
     assert host.call(host.firewall.current) == (TEXT, ELEMENTS)
-
-
-def test_the_sets_of_an_earlier_version_are_read_by_their_names_without_prefix(host):
-    old = script_with_elements(SMALL, ELEMENTS).replace(" m_", " ")
-    host.run("nft", "-f", "-", input=old + old.replace("meshd", "meshd-1"))
-    assert host.call(host.firewall.read_elements) == ELEMENTS
-    assert OtherClusterPort("meshd-1", 6, (4,), None, 8080) in host.call(
-        host.firewall.ports_of_other_clusters
-    )
 
 
 def test_the_fast_path_of_an_earlier_version_is_deleted_with_its_rules(host):

@@ -19,7 +19,6 @@ from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.host.sysctls import TCP_TIMEOUTS_S
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.support import nfts
-from tests.support.policy import Model
 
 RELEASES = [nfts.INSTALLED, *(pytest.param(each, marks=nfts.DOWNLOADS) for each in nfts.NEWER)]
 MAIN = render(gossip_port=7947, vxlan_port=4789)
@@ -80,23 +79,6 @@ def test_a_table_is_loaded_without_a_dispensable_statement(netns, firewall, refu
     assert netns.call(firewall.current, text) == (text, {})
     with closing(NftTableManager(OwnEvents())) as restarted:
         assert not netns.call(restarted.set, text)
-
-
-@pytest.mark.parametrize("table_exists", [False, True])
-def test_the_policys_further_rules_also_do_without_those_statements(netns, firewall, refuse, table_exists):
-    refuse(r"\blog |\breject\b|ct timeout")
-    policy = Model().tables
-    manager = firewall.for_feature_tables(policy.name, policy.sets)
-    text = policy.text(manager.table)
-    if table_exists:
-        netns.call(manager.set, text)
-    manager.extension = policy.extension(manager.table)
-    manager.addition = "".join(script(manager.table) for script in policy.additions)
-    netns.call(manager.set, text)
-    netns.call(manager.extend)
-    listing = netns.run("nft", "list", "ruleset").stdout
-    assert "chain m_extended_" in listing
-    assert "chain m_added_" in listing
 
 
 def test_a_table_regains_its_statements_when_the_module_is_loaded(netns, firewall, refuse):

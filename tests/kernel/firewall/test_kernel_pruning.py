@@ -138,15 +138,8 @@ def isolate(firewall):
     firewall.follow_tables()
 
 
-def extend(firewall):
-    firewall.extension = "table inet meshd {\n\tchain m_more {\n\t}\n}\n"
-    firewall.extend()
-
-
 @pytest.mark.parametrize("reload", [False, True], ids=["flush", "reload"])
-@pytest.mark.parametrize(
-    ("write", "added"), [(publish, "dnat ip to"), (isolate, "m_unvouch"), (extend, "m_more")]
-)
+@pytest.mark.parametrize(("write", "added"), [(publish, "dnat ip to"), (isolate, "m_unvouch")])
 def test_rules_return_if_a_flush_comes_before_their_seal(netns, firewall, monkeypatch, write, added, reload):
     saved = listing(netns) if reload else ""
 

@@ -117,7 +117,7 @@ def test_a_policy_that_is_refused_for_an_unknown_reason_cuts_its_endpoints_off(l
     (host,), network = lab1.hosts, new_network()
     web, client = attach(host, network), attach(host, network)
     with closing(Server(web.ns, "web")), closing(Server(client.ns, "web")):
-        with refusing(host, "m_extended_"):
+        with refusing(host, "m_recognise_"):
             assert reaches(client, web.v4)
             isolated = host.meshctl("policy", "isolate", network, "--select", web.name, "--ingress")
             assert (isolated.returncode, "not in force" in isolated.stderr) == (1, True)

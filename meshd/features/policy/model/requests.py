@@ -5,7 +5,6 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from meshd import shell
-from meshd.core.plan import names
 from meshd.core.state.networks import allowed
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import BadRequest, Conflict
@@ -24,7 +23,7 @@ from meshd.features.policy.model.selectors import (
     parse_selector,
     with_exceptions,
 )
-from meshd.model import HOST_NETNS, Attachment, Endpoint, Isolation, Network, NetworkId, Rule
+from meshd.model import Attachment, Isolation, Network, NetworkId, Rule
 
 RULES_MAX = 20_000  # per network
 ISOLATIONS_MAX = 256  # isolations per network; limited because each tombstone lists all other isolations
@@ -128,10 +127,8 @@ def check_enforceable(network: Network) -> None:
         )
 
 
-def refuse_policy_evasion(policy: Policy, endpoint: Endpoint, attachment: Attachment) -> None:
-    """Refuse a new endpoint that could evade its network's policy. Raises Conflict, BadRequest."""
-    if endpoint.ifname == names.host(endpoint.network) and attachment.netns_cookie != HOST_NETNS:
-        raise BadRequest(f"the interface name {endpoint.ifname} is reserved for the host", "choose another")
+def refuse_policy_evasion(policy: Policy, attachment: Attachment) -> None:
+    """Refuse a new endpoint that could evade its network's policy. Raises Conflict."""
     if allowed.FORWARDING in attachment.allow and policy.isolations:
         raise Conflict(
             f"the network has isolated endpoints, and one with --allow {allowed.FORWARDING} {POSES}; "

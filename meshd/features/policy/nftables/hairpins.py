@@ -3,7 +3,7 @@
 Examples are a call to a neighbour's published port, and a backend's call to itself. Their replies pass the
 rules before NAT has restored the source, so the entry for the called address never sees the server's FIN.
 If the host routes the replies, as it does a backend's, the entry for the server's own address misses it.
-Both forms of the table have these rules.
+Both forms of the table have these rules (tracking.py, trackingonly.py).
 
 No packet finds that entry after the server's reset. It is left to the daemon (enforce/tracker.py).
 """

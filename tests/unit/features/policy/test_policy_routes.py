@@ -5,15 +5,13 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from meshd.core.plan import names
 from meshd.core.plan.elements import DynamicElementStats, SetElementKey
-from meshd.errors import BadRequest, Conflict, NotFound
+from meshd.errors import Conflict, NotFound
 from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.model import requests
 from meshd.features.policy.nftables.chains import IN, OUTCOMES
-from tests.support.attaching import ask, made
+from tests.support.attaching import made
 from tests.support.policy_site import PolicySite
-from tests.support.world import attach
 
 
 @pytest.fixture
@@ -219,14 +217,6 @@ async def test_a_forwarding_endpoint_and_an_isolation_exclude_each_other(site):
     assert "vpn" in update_alarms(other)["policy-forwarding"]
     with pytest.raises(Conflict, match="forwarding"):
         admit(site.cluster, await site.run("router", allow=("forwarding",)))
-
-
-async def test_a_container_cannot_pass_for_the_host_by_its_interface_name(site):
-    with pytest.raises(BadRequest, match="reserved for the host"):
-        admit(
-            site.cluster,
-            await attach(site.cluster, ask(ifname=names.host(site.cluster.networks.named("blue")))),
-        )
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""DNS queries leave no entries, and the full table's additions outlast a restart and a saved ruleset."""
+"""DNS queries leave no entries, and the full table outlasts a restart and a saved ruleset."""
 
 from ipaddress import ip_address
 
