@@ -266,18 +266,11 @@ class FakeKernel:
                 s.routes[route] = None
             case ops.DelRoute(route):
                 del s.routes[route]
-            case ops.DelNexthop(id_):
-                del s.nexthops[id_]
-                s.fdb = {key: target for key, target in s.fdb.items() if target.nhid != id_}
             case ops.PutFdb(key, target):
                 self._need(key.dev)
                 if key.where == "master" and s.links[key.dev].master is None:
                     raise refused(errno.EINVAL)
-                if target.nhid is not None and target.nhid not in s.nexthops:
-                    raise refused(errno.EINVAL)
                 have = s.fdb.get(key)
-                if have is not None and (have.nhid is None) != (target.nhid is None):
-                    raise refused(errno.EOPNOTSUPP)
                 if isinstance(op, ops.RetargetFdb) and (have is None or have.dst is None):
                     raise refused(errno.ENOENT)
                 s.fdb[key] = target

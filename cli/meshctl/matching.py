@@ -3,7 +3,6 @@
 from typing import Any
 
 from meshctl.client import Client
-from meshctl.errors import Failed, NotFound
 
 
 def network_differences(client: Client, request: dict[str, Any], settings: list[str]) -> list[str]:
@@ -14,10 +13,5 @@ def network_differences(client: Client, request: dict[str, Any], settings: list[
     if not only:
         return []
     body = {"request": request, "only": only}
-    try:
-        _, found = client.post("networks", "compare", request["name"], body=body)
-    except NotFound:
-        client.get("networks", request["name"])  # if it exists, the route is missing, as up to 0.2.1987
-        what = "this host's daemon is older than meshctl; nothing was changed"
-        raise Failed(what, "systemctl restart meshd") from None
+    _, found = client.post("networks", "compare", request["name"], body=body)
     return list(found)

@@ -232,7 +232,7 @@ def _trace_outside_client(client: Client, ends: Json, request: Json) -> Json:
     def prompt_when_watching() -> None:
         while not ended.wait(WATCH_POLL_S):
             with suppress(CommandError):  # the trace itself reports errors
-                if client.get("trace", **path).get("watching", True):  # 0.2.1987 does not say
+                if client.get("trace", **path)["watching"]:
                     click.echo(escape_unprintable(note), err=True)
                     return
 

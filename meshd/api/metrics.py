@@ -19,7 +19,7 @@ from meshd.system.http.exchange import Response
 from meshd.system.process.ondemand import on_demand
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-KINDS = ("link", "addr", "route", "rule", "nexthop", "fdb", "neigh", "nft")
+KINDS = ("link", "addr", "route", "rule", "fdb", "neigh", "nft")
 """The kinds of kernel objects that can be repaired, as named in plan/changes/kinds.py."""
 REFUSED = "refused "
 """The prefix of the gossip counters (Node.counters) for refused messages. The reason follows the prefix."""

@@ -107,7 +107,7 @@ def differences(actual, desired):
     """What differs, in plain comparison; MACs that are not asked for do not count."""
     found = [
         f"{field}: {getattr(actual, field)} != {getattr(desired, field)}"
-        for field in ("addrs", "nexthops", "fdb", "neigh", "firewall", "elements")
+        for field in ("addrs", "fdb", "neigh", "firewall", "elements")
         if getattr(actual, field) != getattr(desired, field)
     ]
     for name in actual.links.keys() | desired.links.keys():

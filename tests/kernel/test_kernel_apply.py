@@ -12,7 +12,6 @@ from meshd.core.plan.changes.ops import (
     DelFdb,
     DelLink,
     DelNeigh,
-    DelNexthop,
     PutAddr,
     PutElement,
     PutFdb,
@@ -28,7 +27,7 @@ from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, KernelObjects, Neig
 from meshd.errors import KernelError
 from meshd.system.kernel.apply import PACKED_ROWS, RUN_ROWS
 from meshd.system.kernel.namespace import Namespace
-from tests.kernel.iproute2 import ip_batch, wait_for_address_event
+from tests.kernel.iproute2 import wait_for_address_event
 from tests.kernel.layout import (
     BRIDGE,
     FIREWALL,
@@ -44,6 +43,7 @@ from tests.kernel.layout import (
 )
 from tests.lab.labtools import long_except
 
+WRONG_FAMILY = FdbTarget(dst=ip("2001:db8::1"))  # the VXLAN device refuses it
 DST = FdbTarget(dst=ip("192.0.2.9"))
 
 
@@ -153,14 +153,6 @@ def kinds(*targets):
     return [PutFdb(FdbKey(VXLAN, mac(1), "self"), target) for target in targets]
 
 
-def test_a_self_row_becomes_what_it_should_whatever_it_was(host):
-    ip_batch(host, "nexthop add id 5000 via 192.0.2.66 fdb", "nexthop add id 5001 group 5000 fdb")
-    group = FdbTarget(nhid=5001)
-    for put in kinds(DST, FdbTarget(dst=ip("192.0.2.8")), group, DST, group, group):
-        assert apply(host, put) == []
-        assert ours(host).fdb[put.key] == put.value
-
-
 @pytest.mark.parametrize("how", [PutFdb, RetargetFdb])
 def test_a_self_row_that_is_replaced_by_its_like_is_never_absent(host, how):
     (put,) = kinds(DST)
@@ -181,7 +173,6 @@ def test_deleting_what_is_gone_is_a_success(host):
         DelNeigh(NeighKey("nosuch0", ip("fd77::99"))),
         DelAddr(Addr(BRIDGE, ip("10.77.0.99"), 24)),
         DelAddr(Addr("nosuch0", ip("fd77::99"), 64)),
-        DelNexthop(12345),
         DelLink("nosuch0"),
     ]
     assert apply(host, *missing) == []
@@ -196,7 +187,7 @@ def test_each_failure_names_its_object_and_the_rest_is_done(host):
     good = PutFdb(FdbKey(VXLAN, b"\x02\0\0\0\0\x31", "self"), DST)
     bad = [
         PutFdb(FdbKey("nosuch0", b"\x02\0\0\0\0\x32", "self"), DST),
-        PutFdb(FdbKey(VXLAN, b"\x02\0\0\0\0\x33", "self"), FdbTarget(nhid=999)),
+        PutFdb(FdbKey(VXLAN, b"\x02\0\0\0\0\x33", "self"), WRONG_FAMILY),
         PutNeigh(NeighKey("nosuch0", ip("10.77.0.9")), mac(1)),
         PutAddr(Addr("nosuch0", ip("10.77.0.9"), 24)),
     ]
@@ -249,7 +240,7 @@ def test_among_more_rows_than_a_batch_each_failure_is_its_own_and_the_rest_is_do
     """Also where some were there already."""
     count = 2 * NETLINK_BATCH + 7
     bad = {3, RUN_ROWS - 1, RUN_ROWS, count - 1}
-    here, new, nowhere = (FdbTarget(dst=ip("192.0.2.2")), FdbTarget(dst=ip("192.0.2.3")), FdbTarget(nhid=999))
+    here, new, nowhere = (FdbTarget(dst=ip("192.0.2.2")), FdbTarget(dst=ip("192.0.2.3")), WRONG_FAMILY)
     keys = [FdbKey(VXLAN, b"\x02\x08" + n.to_bytes(4, "big"), "self") for n in range(count)]
     neighbours = [NeighKey(BRIDGE, bytes([10, 88]) + n.to_bytes(2, "big")) for n in range(count)]
     assert apply(host, PutFdb(keys[5], DST), PutNeigh(neighbours[5], mac(0))) == []
@@ -275,32 +266,18 @@ def test_rows_in_bulk_are_written_over_what_is_there_and_each_failure_is_its_own
         neigh[NeighKey(BRIDGE, bytes([10, 88]) + n.to_bytes(2, "big"))] = one
     before = ours(host)
     assert apply(host, PutFdb(FdbKey(VXLAN, macs[5], "self"), DST)) == []
-    nowhere = PutFdb(FdbKey(VXLAN, macs[-2], "self"), FdbTarget(nhid=999))
+    nowhere = PutFdb(FdbKey(VXLAN, macs[-2], "self"), WRONG_FAMILY)
     on_nothing = PutNeigh(NeighKey("mo-gone", ip("10.88.9.9")), macs[0])
     failed = apply(
         host, PutFdbNeighBatch(fdb | {nowhere.key: nowhere.value}, neigh | {on_nothing.key: on_nothing.value})
     )
     assert [(op, error.errno) for op, error in failed] == [
-        (nowhere, errno.EINVAL),
+        (nowhere, errno.EAFNOSUPPORT),
         (on_nothing, errno.ENODEV),
     ]
     del fdb[nowhere.key]
     found = ours(host)
     assert (found.fdb, found.neigh) == (before.fdb | fdb, before.neigh | neigh)
-
-
-def test_an_earlier_versions_nexthops_are_found_by_protocol_and_id_and_go_with_their_group(host):
-    for line in (
-        "id 1828716550 via 192.0.2.2 fdb protocol 109",
-        "id 1837105158 group 1828716550 fdb protocol 109",
-        "id 1828716551 via 192.0.2.2 fdb",  # nobody's that we know
-        f"id {0x90D48000 + 5} via 192.0.2.2 fdb protocol 109",  # another cluster's, on port 8472
-    ):
-        host.run("ip", "nexthop", "add", *line.split())
-    assert ours(host).nexthops.keys() == {1828716550, 1837105158}
-    assert apply(host, DelNexthop(1837105158), DelNexthop(1828716550)) == []
-    assert ours(host).nexthops == {}
-    assert len(host.json("ip", "-j", "nexthop")) == 2
 
 
 def test_ops_on_a_device_made_in_the_same_call_find_it(host):
@@ -340,7 +317,6 @@ def test_every_op_can_be_named():
         RemakeLink(host_end(0), ""): "link dev mhe0e0e0e0",
         DelLink("mh1"): "link dev mh1",
         PutAddr(Addr("mo1", ip("10.0.0.1"), 24)): "addr 10.0.0.1/24 dev mo1",
-        DelNexthop(7): "nexthop id 7",
         DelFdb(row): "fdb 00:00:00:00:00:00 dev mv1 self",
         DelNeigh(key): "neigh fd77::1 dev mo1",
         SetFirewall(""): "nft tables inet meshd and bridge meshd",

@@ -1,6 +1,7 @@
 """What the applier makes of each answer, what it tells conntrack, and which events it expects."""
 
 import errno
+import sys
 from unittest.mock import Mock, call
 
 import pytest
@@ -71,7 +72,6 @@ def rig(monkeypatch):
         (ops.DelFdb(MASTER), errno.EOPNOTSUPP, False),
         (ops.DelFdb(MASTER), errno.EPERM, True),
         (ops.DelFdb(SELF), errno.EOPNOTSUPP, True),
-        (ops.DelNexthop(7), errno.EOPNOTSUPP, True),
         (ops.PutFdb(SELF, DST), errno.ENODEV, True),
         (ops.PutAddr(ADDR), errno.EEXIST, True),
     ],
@@ -94,7 +94,6 @@ def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_de
     ("op", "note"),
     [
         (ops.PutFdb(SELF, DST), ("self", True, 5, MAC, IP)),
-        (ops.PutFdb(SELF, FdbTarget(nhid=7)), ("self", True, 5, MAC, 7)),
         (ops.RetargetFdb(SELF, DST), ("self", True, 5, MAC, IP)),
         (ops.DelFdb(MASTER), ("master", False, 5, MAC, None)),
         (ops.DelNeigh(NEIGHBOUR), ("neigh", False, 5, IP, None)),
@@ -114,7 +113,8 @@ def many(count, *targets):
 
 def test_of_rows_in_the_way_ours_is_written_over_and_a_strangers_or_a_nexthops_is_deleted_first(rig):
     pairs = many(3, DST)
-    ours, theirs, former = neighbours.pack_put_fdb(many(3, DST, DST, FdbTarget(nhid=7)), INDEX)
+    ours, theirs, former = neighbours.pack_put_fdb(pairs, INDEX)
+    former = former[:-6] + neighbours.NDA_NH_ID.to_bytes(2, sys.byteorder) + former[-4:]  # instead of NDA_DST
     there = [ours, theirs[:26] + bytes([neighbours.NTF_SELF]) + theirs[27:], former]
     rig.get = lambda asked: there[: len(asked)]
     todo = [ops.PutFdb(*pair) for pair in pairs]
@@ -128,18 +128,14 @@ def test_of_rows_in_the_way_ours_is_written_over_and_a_strangers_or_a_nexthops_i
 
 
 @pytest.mark.parametrize("kind", [ops.PutFdb, ops.RetargetFdb])
-@pytest.mark.parametrize(
-    "targets", [[DST], [FdbTarget(nhid=7)], [DST, FdbTarget(dst=OTHER)], [DST, FdbTarget(dst=bytes(16))]]
-)
+@pytest.mark.parametrize("targets", [[DST], [DST, FdbTarget(dst=OTHER)], [DST, FdbTarget(dst=bytes(16))]])
 def test_many_rows_go_200_in_a_send_in_their_order_and_their_events_are_expected(rig, kind, targets):
     pairs = many(201, *targets)
     todo = [ops.PutAddr(ADDR), ops.DelFdb(SELF), *(kind(*pair) for pair in pairs), ops.DelAddr(ADDR)]
     assert rig.apply(*todo, errors=[0, 0, 0, errno.ENOMEM]) == {todo[3]: errno.ENOMEM}
     assert (rig.sends, rig.filled) == ([2, 200, 1, 1], [])
     assert rig.changes[2:-1] == neighbours.pack_put_fdb(pairs, INDEX, replace=kind is ops.RetargetFdb)
-    assert all(
-        rig.own_events.consume_entry_event(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs
-    )
+    assert all(rig.own_events.consume_entry_event(("self", True, 5, key.mac, to.dst)) for key, to in pairs)
 
 
 def test_ops_behind_rows_in_bulk_are_carried_out_too(rig):

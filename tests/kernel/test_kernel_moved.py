@@ -1,10 +1,6 @@
 """Rows name their host's address: a new one moves each row, and what an earlier version wrote otherwise is turned into that
 while packets pass. Planned by plan/, carried out by kernel/, on two real kernels' namespaces."""
 
-import functools
-import itertools
-import subprocess
-
 import msgspec
 import pytest
 
@@ -12,12 +8,8 @@ from meshd.core.plan import elements, names
 from meshd.core.plan.changes.kernelcache import KernelCache
 from meshd.core.plan.changes.ops import DelElement, PutElement, RetargetFdb
 from meshd.core.plan.desired import desired_kernel_state
-from meshd.core.plan.objects import FdbKey, FdbTarget
-from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
 from meshd.model import Attachment
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.kernel.rtnetlink import neighbours
-from meshd.system.kernel.rtnetlink.nexthops import NEXTHOP_BASE
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, OVERLAY, A, B, World, facts, id_of, ip4
@@ -129,36 +121,3 @@ def test_a_hosts_new_address_moves_each_of_its_rows(pair):
     assert reaches(container)
     for host in (here, there):
         assert host.compare() == ([], [])
-
-
-def test_rows_of_an_earlier_version_are_turned_into_these_and_no_packet_is_lost(pair):
-    _, (here, _), container = pair
-    single, group = NEXTHOP_BASE + 5, NEXTHOP_BASE + 5 + 0x800000
-    for of in (f"id {single} via 192.0.2.2", f"id {group} group {single}"):
-        here.netns.run("ip", "nexthop", "add", *of.split(), "fdb", "protocol", str(ROUTE_PROTOCOL))
-    index = {names.vxlan(BLUE): here.netns.json("ip", "-j", "link", "show", names.vxlan(BLUE))[0]["ifindex"]}
-    keys = [FdbKey(names.vxlan(BLUE), bytes.fromhex(mac.replace(":", "")), "self") for mac in targets(here)]
-
-    def turn_back():
-        """As an earlier version does where it finds addresses; between the two a packet may be lost."""
-        row = functools.partial(neighbours.pack_put_fdb, index=index)
-        pairs = [
-            (neighbours.pack_del_fdb([key], index)[0], row([(key, FdbTarget(nhid=group))])[0]) for key in keys
-        ]
-        assert set(here.namespace._netlink.transact([*itertools.chain(*pairs)])) == {None}
-
-    here.netns.call(turn_back)
-    assert targets(here) == {}
-    assert reaches(container)
-    with subprocess.Popen(
-        ["ip", "netns", "exec", container.name, "ping", "-nqi0.001", "-c400", "-W1", ADDRESS[B]],
-        stdout=subprocess.PIPE,
-        text=True,
-    ) as ping:
-        _, refused = here.compare()
-        assert refused == []
-        said, _ = ping.communicate()
-    assert ", 0% packet loss" in said
-    assert set(targets(here).values()) == {"192.0.2.2"}
-    assert here.netns.json("ip", "-j", "nexthop") == []
-    assert here.compare() == ([], [])

@@ -47,13 +47,10 @@ def test_a_dump_shows_a_port_until_it_is_deleted(netns):
             netns.call(kernel.delete_link, "lo")
 
 
-def test_a_cluster_on_another_port_has_its_own_tables_and_nexthops_and_sees_the_whole_host(netns):
+def test_a_cluster_on_another_port_has_its_own_tables_and_sees_the_whole_host(netns):
     netns.run("nft", "add table inet meshd; add table inet meshd-8472")
-    for number in (0x90460005, 0x6D000005):
-        netns.run(*f"ip nexthop add id {number} via 192.0.2.2 fdb protocol 109".split())
     with netns.call(Namespace, 8472) as kernel:
         assert [one.port for one in netns.call(kernel.published_elsewhere)] == [4789]
-        assert netns.call(kernel.dump, MARK).ours.nexthops == {0x90460005: None}
         assert netns.call(kernel.ruleset) == "table inet meshd {\n}\ntable inet meshd-8472 {\n}\n"
         assert netns.call(kernel.local_addresses) == {ip("127.0.0.1"), ip("::1")}
 

@@ -33,12 +33,9 @@ def grants_on(disk):
 
 
 class History:
-    """``released`` receives the ids of the hosts that are to choose heirs as 0.2.1987 does."""
-
-    def __init__(self, lan, released):
+    def __init__(self, lan):
         self.lan = lan
         self.random = lan.random
-        self.released = released
         self.numbers = itertools.count(HOSTS_MAX + 1)
         self.names = (f"c{number}" for number in itertools.count())
         self.hosts = []  # the members, whether they run or not
@@ -76,7 +73,6 @@ class History:
     async def found(self):
         self.lan.delay_s = 0.002
         self.hosts = await found_cluster(self.lan, self.random.randint(1, HOSTS_MAX - 1))
-        self.released |= {host.cluster.me for host in self.hosts if self.random.random() < 0.2}
         creator = self.hosts[0]
         created = await creator.ask("POST", "networks", {"name": "blue", "subnets": [str(SUBNET)]})
         self.network = bytes.fromhex(created["id"])
@@ -253,8 +249,6 @@ class History:
         host = Machine(self.lan, next(self.numbers))
         self.lan.sides[host.address] = self.lan.sides.get(member.address)
         await host.join(member)
-        if self.random.random() < 0.2:
-            self.released.add(host.cluster.me)
         self.hosts.append(host)
         if await self.until(lambda: self.network in host.cluster.networks, NOTICED_S):
             return host
@@ -442,9 +436,8 @@ class History:
 
     # --- the end ----------------------------------------------------------------------------------------------
     async def recover(self):
-        """Do what `status` advises: upgrade, and forget the hosts that are off or have left with addresses."""
+        """Do what `status` advises: forget the hosts that are off or have left with addresses."""
         self.done.append("recover")
-        self.released.clear()
         await self.calm_down()
         host = self.hosts[0]
         if await host.ask("GET", "services"):

@@ -6,9 +6,6 @@ WireGuard's roaming is not modelled. Each kernel sends where its daemon has last
 import math
 from functools import partial
 
-import msgspec
-
-from meshd.core.node.direct import CAPABILITY
 from meshd.core.plan import tunnel
 from meshd.model import Address
 from tests.sim import nat
@@ -118,18 +115,12 @@ class Homes(Internet):
         self.line_mtu = {}  # by home
         self.blocks_wireguard = False  # between the homes; the probes still pass
         self.sharing = set()  # the hosts on the encrypted network
-        self.too_old = set()
         self.distance_s = lambda one, other: 0.02 * (not {one, other} <= self.home_of.keys())  # to the server
         self.punches = []  # (time, source, destination address)
 
     def home(self):
         self.routers.append(Home(f"203.0.113.{len(self.routers) + 1}", next(self._kinds)))
         return self.routers[-1]
-
-    def facts(self, host):
-        facts = super().facts(host)
-        features = facts.features if host in self.too_old else (*facts.features, CAPABILITY)
-        return msgspec.structs.replace(facts, features=features)
 
     def boot(self, host, seeds=(0,), facts=None):
         super().boot(host, seeds, facts)

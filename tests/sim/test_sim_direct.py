@@ -85,19 +85,6 @@ def test_hosts_without_a_shared_encrypted_network_do_not_try(seed):
     assert one.node.direct.reason(other.id, lambda _: False) == direct.UNWANTED
 
 
-@pytest.mark.parametrize("old", [0, 2], ids=["relay", "peer"])
-def test_hosts_stay_on_the_relay_beside_an_older_release(seed, old):
-    world, _, (one,), (other,) = build(seed, share=False)
-    world.too_old.add(world.hosts[old])
-    world.stop(world.hosts[old])
-    world.boot(world.hosts[old])
-    world.run(2)
-    world.sharing |= {one, other}
-    world.run(OPENS_S)
-    assert not any(host is one for _, host, _ in world.punches)
-    assert one.node.direct.reason(other.id, bool) == f"host{old}'s version has no direct paths"
-
-
 def test_path_that_loses_full_size_packets_is_never_used(seed):
     world, _, (one,), (other,) = build(seed)
     world.mtu_between_homes = 1400

@@ -9,9 +9,6 @@ from ownership import History
 from setorder import shuffle_sets
 from world import size
 
-from meshd.core.node import takeover
-from meshd.core.state.addresses.successors import line_of_succession, transfer_grants
-from meshd.model import Kind
 from tests.support.years import NOTICED_S, RefusedError, address_of
 
 JOBS_S = 40  # by then, each periodic job has run
@@ -21,31 +18,10 @@ DECIDING = (
 )  # fmt: skip
 
 
-@pytest.fixture
-def released(monkeypatch):
-    """Return a set for the ids of hosts that are to choose heirs as 0.2.1807 and 0.2.1987 do."""
-    hosts = set()
-    current = takeover.pending_takeover_records
-
-    def pending_takeover_records(node, book, networks):
-        if node.me not in hosts:
-            return current(node, book, networks)
-        forgotten = sorted(item.id for item in node.store.all(Kind.FORGOTTEN))
-
-        def heir(key):
-            return next((each for each in line_of_succession(book, key) if each not in forgotten), None)
-
-        grants = [item for each in forgotten for item in transfer_grants(book, networks, each, heir)]
-        return [item for item in grants if item.body.owner == node.me]
-
-    monkeypatch.setattr(takeover, "pending_takeover_records", pending_takeover_records)
-    return hosts
-
-
 @pytest.mark.seeds(10)
-def test_every_address_keeps_exactly_one_owner_while_hosts_come_and_go(seed, simulate, released, monkeypatch):
+def test_every_address_keeps_exactly_one_owner_while_hosts_come_and_go(seed, simulate, monkeypatch):
     shuffle_sets(monkeypatch, Random(seed), DECIDING)
-    simulate(lambda lan: History(lan, released).run(size(30, soak=60)))
+    simulate(lambda lan: History(lan).run(size(30, soak=60)))
 
 
 async def with_network(lan, count=3):

@@ -5,7 +5,6 @@ import trio
 from machines import agree, found_cluster
 from structlog.testing import capture_logs
 
-from meshd.features.hosts import heirs
 from tests.support.years import NOTICED_S, RefusedError
 
 SERVICE = {"network": "blue", "name": "web", "ports": ["80:8000"], "selector": ["app=web"]}
@@ -78,15 +77,6 @@ def test_leaving_host_passes_over_an_heir_that_has_just_died(simulate):
         heir, leaving, staying = await with_networks(lan, 3)
         heir.switch_off()
         assert {each["to"] for each in (await leaving.ask("POST", "leave"))["handed_on"]} == {staying.name}
-
-    simulate(scenario)
-
-
-def test_host_of_a_release_without_the_query_inherits(simulate):
-    async def scenario(lan):
-        heir, leaving, _ = await with_networks(lan, 3)
-        del heir.cluster.hooks.queries[heirs.QUERY.name]
-        assert heir.name in {each["to"] for each in (await leaving.ask("POST", "leave"))["handed_on"]}
 
     simulate(scenario)
 

@@ -30,7 +30,6 @@ from meshd.core.node import (
 from meshd.core.node.gate import RingKeyOutdated
 from meshd.core.spread import repair
 from meshd.core.state.store import Store
-from meshd.core.swim import sweep
 from meshd.core.swim.events import MemberFailed, MemberSuspect
 from meshd.core.wire import hostkeys, rolls
 from meshd.core.wire.keys import Keyring, RingKey
@@ -105,10 +104,7 @@ class World:
         session = self.random.randbytes(16)
         at = host.address
         keys = {"key": hostkeys.public_key(host.secret), "signer": Signer(host.secret).public}
-        features = () if host.released else (sweep.CAPABILITY,)
-        return MemberFacts(
-            f"host{host.n}", at.packed, at.port, session, **keys, features=features, rest=newer
-        )
+        return MemberFacts(f"host{host.n}", at.packed, at.port, session, **keys, rest=newer)
 
     def boot(self, host, seeds=(0,), facts=None):
         facts = facts or self.facts(host)

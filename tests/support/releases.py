@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.core.state.capabilities import MINIMUM_VERSION
+from meshd.core.state.capabilities import FIRST_SAFE_VERSION
 
 ROOT = Path(__file__).parents[2]
 _ROWS = re.findall(r"(?m)^\| (\d[^|]*) \| `?(\w+)`? \|", (ROOT / "CHANGELOG.md").read_text())
@@ -16,9 +16,10 @@ COMMITS: dict[str, str] = dict(reversed(_ROWS))
 """The commit of each release, oldest first."""
 ALL = list(COMMITS)
 FIRST = ALL[0]
-MINIMUM = MINIMUM_VERSION
-SUPPORTED = ALL[ALL.index(MINIMUM) :]
-"""The releases that a host can roll back to, and that a mixed cluster serves fully."""
+PREVIOUS = ALL[-1]
+"""The only release that a host can roll back to, and that a mixed cluster serves fully."""
+SAFE = ALL[ALL.index(FIRST_SAFE_VERSION) :]
+"""The releases beside which a host raises no alarm and refuses no change."""
 
 
 def git(*arguments: str) -> bytes:

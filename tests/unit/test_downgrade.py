@@ -5,11 +5,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import releases
+
 PRERM = Path(__file__).parents[2] / "systemd" / "deb" / "prerm"
 FAKES = {"dpkg-query": "echo 2.0", "py3clean": ""}
 
 
-@pytest.mark.parametrize(("version", "warns"), [("0.2.1806", True), ("0.2.1807", False), ("3.0", False)])
+@pytest.mark.parametrize(
+    ("version", "warns"), [(releases.ALL[-2], True), (releases.PREVIOUS, False), ("3.0", False)]
+)
 def test_only_a_downgrade_past_the_limit_warns(tmp_path, version, warns):
     for name, script in FAKES.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")

@@ -22,7 +22,7 @@ import click
 
 from meshctl.client import Client
 from meshctl.commands import mappolicy
-from meshctl.errors import CommandError, Failed, NotFound, WrongUsage, os_error_text
+from meshctl.errors import CommandError, Failed, WrongUsage, os_error_text
 from meshctl.output import Invocation
 from meshctl.params import LISTENER
 
@@ -107,11 +107,8 @@ def _fetch_optional_route(client: Client, route: str, key: str, subject: str) ->
     """Fetch a route that the page can do without. On failure, ``key`` is empty and a warning says why."""
     try:
         return dict(client.get(route))
-    except NotFound:
-        why = "this host's daemon is too old to report them. Upgrade meshd"
     except Failed as error:
-        why = error.what
-    return {key: [], "warnings": [f"{subject} are not shown: {why}"]}
+        return {key: [], "warnings": [f"{subject} are not shown: {error.what}"]}
 
 
 PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {

@@ -10,7 +10,6 @@ import click
 from meshctl.compose.files.selection import Selection, host_name, project_options
 from meshctl.compose.model import placement, survey
 from meshctl.compose.model.placement import format_names
-from meshctl.errors import InvalidRequest
 from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.report import note, warn
@@ -41,10 +40,7 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
     """
     me = host_name(invocation, changing=False)
     project = Selection.of(click.get_current_context()).locate()[0].read()
-    try:
-        now = survey.query_hosts(invocation.client, project.name, compare=True)
-    except InvalidRequest:  # the daemon has not been restarted since an upgrade
-        now = survey.query_hosts(invocation.client, project.name)
+    now = survey.query_hosts(invocation.client, project.name, compare=True)
     warn(*now.silent().values())
     keys = ("service", "state", *NO_CONTAINER)
     found: list[Record] = [

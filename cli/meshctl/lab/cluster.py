@@ -98,8 +98,7 @@ class Lab:
             raise Failed(f"{directory / 'lab.json'} cannot be read: {error}") from None
 
     def _save(self) -> None:
-        # "pid" and "started" are unused, but `lab down` of an older meshctl requires them.
-        hosts = [{"name": host.name, "ns": host.ns, "pid": 0, "started": 0} for host in self.hosts]
+        hosts = [{"name": host.name, "ns": host.ns} for host in self.hosts]
         fresh = self.dir / "lab.json.new"
         saved = {
             "id": self.id,

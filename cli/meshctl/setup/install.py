@@ -16,7 +16,7 @@ import click
 from meshctl.errors import CommandError, Failed, os_error_text
 from meshctl.output import Invocation
 from meshctl.report import note, warn
-from meshctl.setup import distribution, files, runnable, systemd
+from meshctl.setup import files, runnable, systemd
 
 LIBRARY = "usr/local/lib"
 DOCKER_DOWN = "meshd-docker-down.socket"
@@ -95,7 +95,6 @@ def install(invocation: Invocation, root: Path) -> None:
     """
     scripts = Path(sysconfig.get_path("scripts"))
     _check_installable(scripts, root)
-    renamed = distribution.remove_old_pip_metadata(Path(__file__).parents[2])
     written, new = write(scripts, root)
     if not new:
         note("everything is already installed")
@@ -108,8 +107,6 @@ def install(invocation: Invocation, root: Path) -> None:
             "systemctl restart meshd"
         ),
     ]
-    if renamed:
-        lines.insert(0, f"pip now lists the package as {distribution.NAME} instead of {distribution.FORMER}")
     document = {"scripts": str(scripts), "written": [str(path) for path in written]}
     invocation.emit(document, lambda: lines)
 

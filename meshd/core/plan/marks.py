@@ -70,7 +70,6 @@ POD_VERDICT = 0x0080_0000
 """Stands for POD_REPLY inside the policy's bridge table, which also sets it to have a pod's packet refused.
 
 No IP firewall sees it: the packet enters the pod, or is refused first (policy/nftables/kubeproxy.py).
-Changing the bit would make an upgrade replace that table, which forgets the flows that begin meanwhile.
 """
 
 

@@ -63,7 +63,7 @@ class PathMtuRoutes:
 
 
 def _mtu_limit_route(route: Route, mtu: int) -> TableRoute:
-    # Release 0.2.1559 also recognises these routes by their metric and the kernel's protocol.
+    # Every release recognises these routes by their metric and the kernel's protocol.
     to = Prefix.host(route.ip)
     hops = (NextHop(route.dev),)
     return TableRoute(route.table, to, hops, LIMIT_METRIC, mtu=mtu, protocol=KERNEL_PROTOCOL)

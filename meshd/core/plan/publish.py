@@ -18,7 +18,7 @@ from meshd.core.state.indexed import pop_nested
 from meshd.errors import BadRequest
 from meshd.model import EndpointId
 
-PUBLISHED_RANGE_MAX = 1024  # the most ports per range in a record; version 0.1.0 ignores longer ranges
+PUBLISHED_RANGE_MAX = 1024  # the most ports per range in a record; a longer range takes several
 
 Owner = TypeVar("Owner")
 

@@ -107,7 +107,7 @@ class TableRoute:
     source: bytes = b""  # the preferred source address, packed
     mtu: int = 0  # a locked MTU
     protocol: int = ROUTE_PROTOCOL
-    # Whether an IPv4 route without a gateway has ``scope link``. Earlier versions delete routes by scope.
+    # Whether an IPv4 route without a gateway has ``scope link``.
     link_scope: bool = field(default=True, compare=False)
     unusual: bool = False  # the route has a type or an attribute that meshd never writes
 

@@ -73,8 +73,7 @@ class Way(msgspec.Struct, frozen=True):
     prefixes: list[str]
     gateway: str | None
     rules: list[Rule]
-    # The routing rules for DNS queries. They have their own field because an older meshctl would install them
-    # without matching on the resolver's address and port.
+    # The routing rules for DNS queries, which also match the resolver's address and port.
     query_rules: list[Rule] = []
 
 

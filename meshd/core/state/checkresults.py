@@ -25,18 +25,13 @@ class HealthCheckResult(enum.StrEnum):
 
 def get_check_result(endpoint: Endpoint, service: str, version: int = 4) -> HealthCheckResult:
     """Return the result for one IP version. An endpoint with one address has the same result for both."""
-    if service in endpoint.passing:
-        first = HealthCheckResult.PASSING
-    else:
-        first = HealthCheckResult.FAILING if service in endpoint.failing else HealthCheckResult.UNCHECKED
     for entry in endpoint.check_details:
         name, *words = entry.split(" ")
         if name == service and len(words) >= 2 and {*words[:2]} <= {*HealthCheckResult}:
-            v4, v6 = map(HealthCheckResult, words[:2])
-            # After a rollback, the endpoint's host updates only ``passing`` and ``failing``.
-            if first is (HealthCheckResult.UNCHECKED if v4 is HealthCheckResult.SLOW else v4):
-                return v6 if version == 6 else v4
-    return first
+            return HealthCheckResult(words[1] if version == 6 else words[0])
+    if service in endpoint.passing:
+        return HealthCheckResult.PASSING
+    return HealthCheckResult.FAILING if service in endpoint.failing else HealthCheckResult.UNCHECKED
 
 
 def failing_service_names(endpoint: Endpoint) -> Sequence[str]:

@@ -27,9 +27,6 @@ STREAM_PROBES = 3  # how many of the silent members are also pinged over TCP, on
 # Limit on the members in one sweep, so that their acks cannot overflow the socket. The next failed probe
 # starts another sweep.
 MEMBERS_MAX = 128
-# Release 0.2.1807, which lacks this capability, believes every verdict. At the end of a partition, a sweep's
-# verdicts would make it drop all healthy hosts at once.
-CAPABILITY = "compose"
 
 
 class PartitionSweep:
@@ -50,12 +47,10 @@ class PartitionSweep:
         """When ``tick`` is due, in monotonic seconds."""
 
     def start(self, now: float) -> None:
-        """Start a sweep, unless one is running or a live member would believe its verdicts unchecked."""
+        """Start a sweep, unless one is running."""
         if self.deadline < math.inf:
             return
         peers = [self._roster.members[host] for host in self._roster.ring.ids() if host != self._roster.me]
-        if any(CAPABILITY not in member.facts.features for member in peers):
-            return
         chosen = self._rng.sample(peers, min(len(peers), MEMBERS_MAX))
         self._silent = {self._rng.randrange(1, 2**63): member for member in chosen}
         self._versions = {member.id: member.version for member in chosen}

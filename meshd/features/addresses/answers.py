@@ -1,22 +1,17 @@
 """Answers other hosts' requests for blocks, subnets and confirmations (networks/grant_requests.py)."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
-from meshd.core.state.addresses.grants import grant_to_record
 from meshd.errors import MeshdError, Unavailable
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.space import grant_addresses
 from meshd.features.networks.grant_requests import Ask, record_message
 from meshd.features.networks.update import add_subnets_for_peer
-from meshd.messages import BlockAnswer, Held, Hold, News, SubnetAsk
-from meshd.model import NO_PARENT, Grant, HostId, Item, Kind
+from meshd.messages import BlockAnswer, Held, Hold, SubnetAsk
+from meshd.model import Grant, HostId, Item, Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
-NAMINGS_ALONG = 2
-"""How many of a network's newest successor appointments (a kind of grant) are sent along with an answer. The
-requesting host is expected to have the older ones.
-"""
 REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
 ANSWERS_KEPT = 256  # how many answers are remembered, in case their requests are resent
 
@@ -45,10 +40,7 @@ async def answer(ctx: AddressContext, peer: HostId, ask: Ask) -> None:
         recent[peer, ask] = await grant_or_refuse(ctx, peer, ask)
     if (answer := recent[peer, ask]) is None:
         return
-    namings = _successor_grants(cluster, (item.id for item in answer.grants))
-    cluster.peers.send(
-        peer, [*map(record_message, _last_user_tombstones(cluster, answer.grants)), *namings, answer]
-    )
+    cluster.peers.send(peer, [*map(record_message, _last_user_tombstones(cluster, answer.grants)), answer])
 
 
 def _last_user_tombstones(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
@@ -62,22 +54,6 @@ def _last_user_tombstones(tables: Tables, grants: Sequence[Item]) -> Iterator[It
             former = tables.usage.of(grant.network).former.get(grant.start, ())
             found = [tables.store.get(Kind.ENDPOINT, endpoint) for endpoint in former]
             yield from sorted(filter(None, found), key=lambda item: item.version)[-1:]
-
-
-def _successor_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
-    """Yield the latest grants that appoint successors in the networks of ``grants``.
-
-    During an upgrade from 0.1.0, a host that is not upgraded yet must have a new block confirmed by the
-    successors, and may not know them yet.
-    """
-    book = tables.grants
-    for network in {grant.network for grant in map(book.grant, grants) if grant is not None}:
-        # The book also has appointments that are still being written. If one came back from a peer before
-        # it is stored, this host would conclude that it has lost state.
-        stored = [key for key in book.appointments(network) if tables.store.get(Kind.GRANT, key) is not None]
-        for grant in map(book.grant, stored[-NAMINGS_ALONG:]):
-            if grant is not None and grant.parent != NO_PARENT:
-                yield record_message(grant_to_record(grant))
 
 
 async def confirm_grants(cluster: Cluster, peer: HostId, hold: Hold) -> None:
@@ -98,4 +74,4 @@ async def confirm_grants(cluster: Cluster, peer: HostId, hold: Hold) -> None:
         return
     known = tuple(key for key in here if sound(key))  # check again: a conflicting grant may have arrived
     if known and not cluster.alarms.state_in_doubt:
-        cluster.peers.send(peer, [*_successor_grants(cluster, known), Held(known)])
+        cluster.peers.send(peer, [Held(known)])

@@ -19,11 +19,11 @@ from meshd.errors import Unavailable
 from meshd.features.encryption import tunneltest
 from meshd.features.encryption.tunneltest import Obstacle, Target, TunnelTest, TunnelTester
 from meshd.features.hosts.narrowpaths import PathMtuAdjuster
-from meshd.features.hosts.queries import query_hosts, query_live_hosts
 from meshd.features.networks import cleartext, networks, update
 from meshd.model import HostId, Network, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
+from meshd.system.agent.queries import query_hosts, query_live_hosts
 from meshd.system.agent.query import Handler, Query
 
 CONFIRM = Query("encryption-confirm", NetworkId, bool, timeout_s=20.0)

@@ -137,10 +137,7 @@ class DataPathProber:
             return
         cluster = self._cluster
         self._stale = False
-        # Some releases before the minimum version answer probes too, and their services depend on the
-        # results.
-        able = {host for host in cluster.alive() if "probes" in cluster.members[host].facts.features}
-        able = (able & cluster.hosts.keys()) - {cluster.me}
+        able = (cluster.hosts.keys() & cluster.alive()) - {cluster.me}
         networks = defaultdict(list)
         indirect = cluster.node.routes.topology.indirect
         for id_ in sorted(cluster.networks_in_use()):

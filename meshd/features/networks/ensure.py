@@ -23,8 +23,8 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.tables import Tables
 
-# How long to wait for news that another host created a network of the same name without the lock, as earlier
-# versions do. Gossip takes a few ms.
+# How long to wait for news that another host created a network of the same name without the lock.
+# Gossip takes a few ms.
 TWIN_S = 0.1
 # Only for a network younger than this does meshd wait for news of another one with the same name. The value
 # is generous, to allow for clock skew.

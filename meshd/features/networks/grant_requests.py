@@ -15,7 +15,7 @@ from meshd.config import BLOCK_ASK_TIMEOUT_S, HOLD_IDS_MAX, LEAVE_ASK_S
 from meshd.errors import AddressInUse, Conflict, MeshdError, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, Message, News, SubnetAsk
 from meshd.model import Grant, HostId, Item, NetworkId
-from meshd.system.agent import minimum_version
+from meshd.system.agent import unsafe_peers
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.retries import retry
 
@@ -108,7 +108,7 @@ class GrantRequests:
         Returns the grants, after committing them. Raises Unavailable with the owner's name and its reason.
         """
         name = self._cluster.host_name(owner)
-        minimum_version.require_minimum_version(self._cluster, f"get addresses from {name}")
+        unsafe_peers.require_safe_peers(self._cluster, f"get addresses from {name}")
         exact = exact_start is not None
         start = near if exact_start is None else exact_start
         return await self._request_grants(

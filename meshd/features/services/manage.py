@@ -23,7 +23,7 @@ from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate, Se
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.features.services.ports import hostports
 from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
-from meshd.system.agent import minimum_version
+from meshd.system.agent import unsafe_peers
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.process.ondemand import on_demand
@@ -232,23 +232,12 @@ async def release_address(cluster: Cluster, service: Service) -> None:
 
 
 async def clean_up_local(ctx: ServiceContext) -> None:
-    """Delete the services of removed bridge networks, and resolve address clashes with endpoints.
-
-    If an endpoint has a service's address, the service gets a new one. That can happen after a downgrade: an
-    earlier version of meshd does not know that a service holds the address, and may assign it to an endpoint.
-    """
+    """Delete the services of removed bridge networks."""
     cluster = ctx.cluster
     async with cluster.locks.services:
         for item in list(cluster.store.live(Kind.LOCAL_SERVICE)):
-            service = records.body_of(item)
-            holders = cluster.usage.of(service.network).holders.get(service.index, ())
-            if service.network not in cluster.claims:
+            if records.body_of(item).network not in cluster.claims:
                 await cluster.writer.commit([], forget=[item.key])
-            elif any(id_ in cluster.endpoints for id_ in holders):
-                network = networks.get_live_network(cluster, service.network)
-                settings = spec.settings_of(service)
-                source = records.settings_source_of(service)
-                await _allocate_and_write(ctx, network, service.name, settings, source, replace=True)
 
 
 def _live_service_record(tables: Tables, id_: ServiceId) -> Item:
@@ -273,9 +262,9 @@ def check_member_versions(
     if networks.is_host_local(network):
         return
     if before is None:
-        minimum_version.require_minimum_version(tables, f"create service {name}")
+        unsafe_peers.require_safe_peers(tables, f"create service {name}")
     elif not _only_unpublishes(before, settings):
-        minimum_version.require_minimum_version(tables, f"update service {name}")
+        unsafe_peers.require_safe_peers(tables, f"update service {name}")
 
 
 def _only_unpublishes(before: Settings, after: Settings) -> bool:
@@ -379,8 +368,6 @@ async def _allocate_and_write(
     name: str,
     settings: Settings,
     source: SettingsSource,
-    *,
-    replace: bool = False,
 ) -> bool:
     """Allocate an address and write a service's first record.
 
@@ -399,7 +386,7 @@ async def _allocate_and_write(
             lambda: obtain.reserve_index(to, _highest_free_index(cluster, layout, network) if local else None)
         )
         networks.get_live_network(cluster, network.id)
-        if id_ in ctx.service_table and not replace:
+        if id_ in ctx.service_table:
             return False
         grants = (
             []
@@ -429,8 +416,7 @@ def _lost_create_race(tables: Tables, item: Item) -> bool:
 def _highest_free_index(cluster: Cluster, layout: AddressLayout, network: Item) -> int | None:
     """Return the index of a bridge network's highest free address, for a new service.
 
-    After a downgrade, an earlier version of meshd considers the service's address free. But that version
-    assigns the highest address last, so a clash is unlikely.
+    Endpoints get the lowest addresses first, so theirs do not depend on the services.
     """
     use = cluster.usage.of(network.id)
     now = cluster.clock.now()

@@ -160,7 +160,7 @@ class PodEnforcer:
         if self.pods is not None:
             facts = self._cluster.hosts.get(id_)
             member = self._cluster.members.get(id_)
-            marks = member is not None and not capabilities.is_too_old(member)
+            marks = member is not None and not capabilities.is_unsafe_peer(member)
             self.pods.set_node_addresses(id_, (facts.vtep, *facts.nic_addresses) if facts and marks else ())
 
     def network_changed(self, id_: NetworkId) -> None:

@@ -16,6 +16,7 @@ from meshd.core.plan import portranges
 from meshd.core.state.store import HISTORY_DEPTH
 from meshd.errors import Unavailable, Unconfirmed
 from meshd.model import FIRST_LOCAL_KIND, HostId, Isolation, Item, Key, Kind, NetworkId, Rule, Service
+from meshd.system.agent import queries
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 from meshd.system.agent.tables import Tables
@@ -77,8 +78,8 @@ class Rollout:
                 # A host with the same digest has all the records, so one query about its kernel is enough.
                 own = _digest(items)
                 request = (kind, [*networks])
-                digests, _ = await cluster.peers.query_live_hosts(
-                    hosts - self._silent.keys(), DIGEST_QUERY, request
+                digests, _ = await queries.query_live_hosts(
+                    cluster, hosts - self._silent.keys(), DIGEST_QUERY, request
                 )
                 current = {host for host, digest in digests.items() if digest == own}
                 await self._ask(current, items[:1])
@@ -91,8 +92,8 @@ class Rollout:
         for asked, records in ((hosts, shared), (hosts & {self._cluster.me}, local)):
             for start in range(0, len(records), RECORDS_AT_ONCE):
                 stamps = _stamps(records[start : start + RECORDS_AT_ONCE])
-                answers, errors = await self._cluster.peers.query_live_hosts(
-                    asked - self._silent.keys(), QUERY, stamps
+                answers, errors = await queries.query_live_hosts(
+                    self._cluster, asked - self._silent.keys(), QUERY, stamps
                 )
                 self._silent |= errors
                 self._errors |= {host: error for host, error in answers.items() if error}

@@ -12,7 +12,6 @@ from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rtnetlink import neighbours
-from tests.kernel.iproute2 import ip_batch
 
 
 def key(n, device="vx0"):
@@ -51,12 +50,9 @@ def test_each_error_goes_to_the_request_that_caused_it_and_the_others_are_done(l
     assert not {key(n).mac.hex(":") for n in bad} & there
 
 
-def test_an_error_says_it_in_the_kernels_words(link, index, vxlan_bridge):
-    assert link.transact(puts([1], index)) == [None]
-    ip_batch(vxlan_bridge, "nexthop add id 77 via 192.0.2.2 fdb", "nexthop add id 78 group 77 fdb")
-    (error,) = link.transact(neighbours.pack_put_fdb([(key(1), FdbTarget(nhid=78))], index, replace=True))
-    assert error.errno == errno.EOPNOTSUPP
-    assert error.words == "Cannot replace an existing non nexthop fdb with a nexthop"
+def test_an_error_says_it_in_the_kernels_words(link, index):
+    (error,) = link.transact(puts([1], dict.fromkeys(index, 99_999)))
+    assert (error.errno, error.words) == (errno.ENODEV, "unknown ifindex")
 
 
 def test_no_request_is_no_answer(link):

@@ -19,11 +19,7 @@ IPS = st.binary(min_size=4, max_size=4) | st.binary(min_size=16, max_size=16)
 INDEX = {"a": 3, "b": 70_000}
 KEYS = st.builds(FdbKey, st.sampled_from(sorted(INDEX)), MACS, st.sampled_from(["self", "master"]))
 SAME = FdbTarget(dst=bytes([192, 0, 2, 1]))
-TARGETS = (
-    st.builds(FdbTarget, nhid=st.integers(1, 2**32 - 1))
-    | st.builds(FdbTarget, dst=IPS)
-    | st.just(FdbTarget(local=True))
-)
+TARGETS = st.builds(FdbTarget, dst=IPS) | st.just(FdbTarget(local=True))
 
 
 def decode(message, kind=ndmsg):
@@ -53,8 +49,7 @@ def test_fdb_rows_read_as_they_were_meant(pairs, replace):
             assert row.get_attr("NDA_DST") is None
         else:
             assert (row["state"], row["flags"]) == (0x80, 0x12)
-            assert row.get_attr("NDA_NH_ID") == target.nhid
-            if target.nhid is None and target.dst is not None:
+            if target.dst is not None:
                 assert target.dst in message  # pyroute2 reads NDA_DST of AF_BRIDGE as a MAC
 
 
@@ -141,8 +136,7 @@ def test_what_is_packed_is_what_is_parsed(pairs):
     read = list(neighbours.parse(b"".join(neighbours.pack_put_fdb(pairs, INDEX))))
     assert [row.mac for row in read] == [key.mac for key, _ in pairs]
     for row, (key, target) in zip(read, pairs, strict=True):
-        expected = (target.nhid, target.dst if target.nhid is None else None)
-        assert (row.nhid, row.dst or None) == (expected if key.where == "self" else (None, None))
+        assert (row.dst or None) == (target.dst if key.where == "self" else None)
     only = list(neighbours.parse(b"".join(neighbours.pack_put_fdb(pairs, INDEX)), {INDEX["b"]}))
     assert [row.mac for row in only] == [key.mac for key, _ in pairs if key.dev == "b"]
 
@@ -275,7 +269,7 @@ def test_a_request_for_one_row_names_it_in_either_family(ip, family):
 def test_a_row_is_packed_the_same_whatever_comes_before_it():
     keys = [FdbKey(dev, b"\2" * 6, where) for dev in "ab" for where in ("self", "master")]
     keys.append(FdbKey("a", BROADCAST, "self", SAME.dst))
-    targets = (SAME, FdbTarget(dst=bytes(4)), FdbTarget(), FdbTarget(local=True), FdbTarget(nhid=7))
+    targets = (SAME, FdbTarget(dst=bytes(4)), FdbTarget(), FdbTarget(local=True))
     for first, second in itertools.permutations(itertools.product(keys, targets), 2):
         alone = neighbours.pack_put_fdb([first], INDEX) + neighbours.pack_put_fdb([second], INDEX)
         assert neighbours.pack_put_fdb([first, second], INDEX) == alone
@@ -307,13 +301,6 @@ def test_which_mark_makes_a_row_ours_depends_on_its_device(kind, master, state, 
     assert neighbours.fdb_key(row, "a") == FdbKey(
         "a", BROADCAST, *(["master"] if master else ["self", SAME.dst])
     )
-
-
-def test_a_row_that_names_a_nexthop_is_read_as_it_was_written():
-    (row,) = neighbours.parse(
-        *neighbours.pack_put_fdb([(FdbKey("a", b"\2" * 6, "self"), FdbTarget(nhid=7))], INDEX)
-    )
-    assert (row.flags, neighbours.fdb_target(row, "vxlan")) == (0x12, FdbTarget(nhid=7))
 
 
 def test_a_neighbour_is_ours_where_it_is_permanent_and_marked():

@@ -9,7 +9,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab.labtools import Attached, no_ping_is_lost, released_package
+from tests.lab.labtools import Attached, no_ping_is_lost
 from tests.support.advice import printed, run
 
 pytestmark = pytest.mark.long
@@ -94,23 +94,6 @@ def test_a_host_that_joins_by_a_private_network_sends_nothing_by_its_public_card
     for host in lab.hosts:
         assert sent(host, "eth1") - before[host, "eth1"] >= 2 * PINGS
         assert sent(host, "eth0") - before[host, "eth0"] < PINGS / 5, "ARP and the like alone"
-
-
-@no_cluster_yet
-def test_a_host_that_the_released_version_put_at_its_public_address_goes_where_it_joined(lab: Lab) -> None:
-    first, second = lab.hosts
-    second_card(lab, first, second)
-    with released_package(lab) as released:
-        token = set_up(first, "init", "--bind", private(first), package=released)["token"]
-        set_up(second, "join", str(token), package=released)
-        first.wait_alive(2)
-        assert addresses(first) == {"host1": private(first), "host2": second.address}
-        for host in (second, first):
-            host.stop()
-            host.start()
-    for host in lab.hosts:
-        host.wait_alive(2)
-        wait_for("it moved", 45, lambda host=host: addresses(host)["host2"] == private(second))
 
 
 @pytest.mark.remedy("two-networks")

@@ -1,4 +1,4 @@
-"""Hosts that return from a partition, in a cluster that also has hosts of the previous release."""
+"""Hosts that return from a partition."""
 
 from contextlib import ExitStack
 
@@ -6,12 +6,10 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import released_package
 from tests.support.faults import dropping
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-BELIEVES_VERDICTS = "0.2.1807"
 NOTICED_S = 180
 
 
@@ -27,11 +25,7 @@ def test_hosts_that_stayed_together_do_not_report_each_other_when_a_group_return
     with ExitStack() as stack:
         lab = Lab.up(6, tmp_path / "lab")
         stack.callback(lab.down)
-        released = stack.enter_context(released_package(lab, BELIEVES_VERDICTS))
         rest, group = lab.hosts[:3], lab.hosts[3:]
-        for host in (rest[-1], group[-1]):
-            host.stop()
-            host.start(released)
         for host in lab.hosts:
             host.wait_alive(6)
 
@@ -47,6 +41,6 @@ def test_hosts_that_stayed_together_do_not_report_each_other_when_a_group_return
         wait_for("all digests match", NOTICED_S, lambda: len({h.status()["digest"] for h in lab.hosts}) == 1)
 
         for side, other in ((rest, group), (group, rest)):
-            for host in side[:-1]:
+            for host in side:
                 reported = {event["host"] for event in host.events() if event["kind"] == "member-failed"}
                 assert reported <= names(other), host.name

@@ -6,7 +6,6 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab.keytools import together
 from tests.lab.labtools import released_package
-from tests.support import releases
 from tests.support.advice import NOTICED_S, printed, run
 
 pytestmark = [pytest.mark.long, pytest.mark.remedy("takeover-waits"), pytest.mark.timeout(600)]
@@ -30,9 +29,8 @@ def attach(host, ip):
     wait_for("the address is free", NOTICED_S, lambda: not host.meshctl(*command).returncode)
 
 
-@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
-def test_upgrading_the_heir_that_status_names_recovers_the_addresses(lab, release):
-    with released_package(lab, release) as package:
+def test_upgrading_the_heir_that_status_names_recovers_the_addresses(lab):
+    with released_package(lab, "0.2.1987") as package:
         for host in lab.hosts:
             restart(host, package)
         old = lab.hosts[:3]
@@ -54,7 +52,6 @@ def test_upgrading_the_heir_that_status_names_recovers_the_addresses(lab, releas
         restart(other)
         advice = f"upgrade meshd on {heir.name}"
         wait_for("status names the heir", 180, lambda: advice in str(other.status()["health"]))
-        restart(other, package)
         restart(heir)
         attach(other, "10.9.0.10")
         heir.json("network", "update", "blue", "--add-subnet", "10.8.0.0/24")
@@ -70,7 +67,7 @@ def test_upgrading_the_heir_that_status_names_recovers_the_addresses(lab, releas
 
 def test_forgetting_a_host_that_left_with_a_services_address_frees_the_address(lab):
     creator, host, *_ = lab.hosts
-    with released_package(lab, releases.MINIMUM) as package:
+    with released_package(lab, "0.2.1807") as package:
         restart(creator, package)
         creator.json("network", "create", "blue")
         service = creator.json("service", "create", "blue", "web", "--select", "app=web", "--port", "80")

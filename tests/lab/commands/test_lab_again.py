@@ -1,8 +1,6 @@
 """Commands that are repeated, as configuration managers do: on one host, on another, and on all at the same moment."""
 
-import base64
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from threading import Barrier
 
 import pytest
@@ -10,7 +8,6 @@ import pytest
 from meshctl.client import Client
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab.labtools import released_package
 
 pytestmark = pytest.mark.long
 
@@ -81,30 +78,3 @@ def test_hosts_that_publish_a_service_at_the_same_moment_get_one_address(lab3: L
         answers = post_everywhere(lab3, "services", body)
         assert sorted(status for status, _ in answers) == [200, 200, 201]
         assert len({service["ips"][0] for _, service in answers}) == 1
-
-
-@pytest.mark.timeout(600)
-def test_a_file_that_a_released_host_has_applied_too_gives_one_network(tmp_path) -> None:
-    body = {"content": base64.b64encode(FILE.encode()).decode()}
-    with ExitStack() as stack:
-        lab = Lab.up(2, tmp_path / "lab")
-        stack.callback(lab.down)
-        packages = dict(
-            zip(lab.hosts, (None, stack.enter_context(released_package(lab, "0.2.1807"))), strict=True)
-        )
-        for host in lab.hosts:
-            host.stop()
-        for host, package in packages.items():
-            host.start(package)
-            assert Client(str(host.socket), timeout_s=120).post("apply", body=body)[1]["changes"]
-            host.stop()
-        for host, package in packages.items():
-            host.start(package)
-
-        def merged() -> bool:
-            shops = [each for each in lab.hosts[1].get("networks") if each["name"].startswith("shop")]
-            return len(shops) == 1 and len({host.status()["digest"] for host in lab.hosts}) == 1
-
-        wait_for("one network", 120, merged)
-        for _, applied in post_everywhere(lab, "apply", body):
-            assert applied["changes"] == []

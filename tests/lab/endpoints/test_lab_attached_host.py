@@ -19,7 +19,6 @@ from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, answers, ask, connect, exchange
 
 long = pytest.mark.long
-PREVIOUS = "0.2.2161"
 LAN = [wires.address(wires.GATEWAY_NUMBER, family) for family in (4, 6)]
 LARGE = 5000  # bytes, so that UDP needs fragments
 
@@ -212,7 +211,7 @@ def test_host_has_its_address_on_an_encrypted_network_again_after_a_reboot(opera
 
 @long
 @pytest.mark.remedy("client-beside-host")
-@pytest.mark.parametrize("release", [PREVIOUS, releases.MINIMUM])
+@pytest.mark.parametrize("release", ["0.2.2161", "0.2.1807"])
 def test_client_of_an_older_member_reaches_containers_but_not_the_host(operator, stack, tmp_path, release):
     one, two = operator.hosts(2, "--ipv6")
     package = stack.enter_context(released_package(operator.lab, release))
@@ -260,7 +259,7 @@ def test_endpoint_survives_a_rollback_and_the_next_upgrade(operator, stack):
     one, two = operator.hosts(2, "--ipv6")
     db, host = operator.attach(one, "db"), attach_host(stack, two)
     with connect(two.ns, db.v4, 8000) as connection:
-        for release in (PREVIOUS, releases.MINIMUM, None):
+        for release in (releases.PREVIOUS, None):
             two.stop()
             two.start(release and stack.enter_context(released_package(operator.lab, release)))
             two.wait_in_sync()

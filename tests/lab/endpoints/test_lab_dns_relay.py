@@ -1,7 +1,6 @@
 """For names that are not the cluster's, a container sees the same DNS with meshd as without it."""
 
 import contextlib
-import functools
 import itertools
 import socket
 import subprocess
@@ -15,14 +14,10 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
-from meshctl.lab.daemon import Manager
 from meshctl.lab.host import wait_for
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
-from meshd.model import Address
-from meshd.system.agent.sockets import bind
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, CLOSED6, FIRST, FIRST6, SECOND, ask, connect, look_up
-from tests.lab.labtools import released_package
 from tests.support.safety import promise
 
 RESOLV_CONF = f"""\
@@ -197,43 +192,6 @@ def test_a_kept_socket_follows_the_daemon_and_an_old_resolver_stays_redirected(w
     finally:
         dnssite.use_resolv_conf(host, RESOLV_CONF, until=SECOND)
         wait_for("the first resolver is back", 10, lambda: ask(web.ns, "a", server=MESHD) == [ANSWERS[FIRST]])
-
-
-@pytest.mark.long
-def test_names_work_across_an_upgrade_on_systemds_socket(world):
-    host, web = world.host, world.web
-    dnssite.use_resolv_conf(host, f"search corp.example\nnameserver {FIRST}\n", until=FIRST)
-    command = subprocess.Popen(
-        host.typed("meshctl", "run", "blue", "--name", "job", "--", "sh", "-c", "echo; exec sleep 300"),
-        env=host.environment(),
-        stdout=subprocess.PIPE,
-    )
-    try:
-        with command.stdout:  # the name resolves before the attach is complete
-            assert command.stdout.readline()
-        wait_for("the command runs", 30, lambda: ask(web.ns, "job.mesh.internal") != ["NXDOMAIN"])
-        job = ask(web.ns, "job.mesh.internal")
-        host.stop()
-        listen = functools.partial(bind, Address(MESHD, NAME_PORT), socket.SOCK_DGRAM)
-        with (
-            dnssite.within(host.ns, listen) as passed,
-            released_package(world.lab, "0.1.0 (second)") as earlier,
-        ):
-            for package in (earlier, None):
-                host.start(package, Manager(sockets={"dns": passed}))
-                wait_redirected(world)
-                # A lone host keeps the earlier version's surplus routing rules for a minute.
-                wait_for("nothing is missing", 90, lambda: not host.get("diff")["missing"])
-                assert (ask(web.ns, "job"), ask(web.ns, "example.com")) == (job, [ANSWERS[FIRST]])
-                assert ("m_alive" in host.run("nft", "list", "ruleset").stdout) == (package is None)
-                host.stop()
-    finally:
-        host.stop()
-        host.start()
-        dnssite.use_resolv_conf(host, RESOLV_CONF, until=FIRST)
-        command.terminate()
-        command.wait()
-        wait_redirected(world)
 
 
 def link(near, far, device, near_address, far_address):

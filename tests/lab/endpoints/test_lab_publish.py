@@ -13,7 +13,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab.labtools import Attach, NewNetwork, long_except, released_package
+from tests.lab.labtools import Attach, NewNetwork, long_except
 from tests.support import manual
 from tests.support.published import (
     BOTH,
@@ -217,9 +217,7 @@ MEDIA = range(10_000, 26_384)
 
 
 @pytest.mark.long
-def test_a_media_servers_ports_are_published_by_this_version_and_the_released_one(
-    lab2: Lab, attach: Attach, new_network: NewNetwork
-) -> None:
+def test_a_media_servers_ports_are_published(lab2: Lab, attach: Attach, new_network: NewNetwork) -> None:
     """Said as a range, and one by one as by runtimes."""
     host, other = lab2.hosts
     network = new_network("--ipv6")
@@ -232,15 +230,6 @@ def test_a_media_servers_ports_are_published_by_this_version_and_the_released_on
         server_in(web.ns, SERVER.replace("80)", f"{MEDIA[0]})")),
         server_in(web.ns, SERVER.replace("80)", f"{MEDIA[-1]})")),
     ):
-        assert asked(lab2.lan, *everywhere) == answers
-        with released_package(lab2, "0.2.1807") as released:
-            host.stop()
-            host.start(released)
-            host.wait_in_sync()
-            assert asked(lab2.lan, *everywhere) == answers
-            host.stop()
-            host.start()
-        host.wait_in_sync()
         assert asked(lab2.lan, *everywhere) == answers
 
 

@@ -9,7 +9,6 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab import wireguard
 from tests.lab.labtools import no_ping_is_lost, released_package
-from tests.support import releases
 from tests.support.alerts import firing, page
 
 pytestmark = pytest.mark.guest
@@ -100,9 +99,9 @@ def test_a_firewall_that_admits_only_other_source_ports_is_found(lab3, overlay, 
 
 
 @pytest.mark.long
-def test_probes_keep_the_source_ports_of_a_device_from_the_previous_release(lab3, new_network, attach):
+def test_probes_keep_the_source_ports_of_a_device_from_an_earlier_release(lab3, new_network, attach):
     first, second, _ = lab3.hosts
-    with released_package(lab3, releases.MINIMUM) as package, dropping(second, "input", NOT_EPHEMERAL):
+    with released_package(lab3, "0.2.1807") as package, dropping(second, "input", NOT_EPHEMERAL):
         first.stop()
         first.start(package)
         network = new_network()

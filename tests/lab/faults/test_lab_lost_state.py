@@ -22,7 +22,6 @@ from tests.lab.labtools import (
     no_ping_is_lost,
     pings_between,
     put_back,
-    released_package,
     undisturbed,
 )
 from tests.support.safety import promise
@@ -282,25 +281,6 @@ def test_a_network_that_all_hosts_have_lost_keeps_its_devices_until_its_containe
     wires.ip("netns", "del", web.ns)
     wait_for("the network goes", 60, lambda: "no host has a record of" not in health(host))
     host.wait_in_sync()
-
-
-@pytest.mark.parametrize("lab", [1], indirect=True)
-def test_what_the_released_version_ran_is_adopted_with_its_published_ports(lab: Lab) -> None:
-    (host,) = lab.hosts
-    host.json("network", "create", "blue")
-    web, db = attached(lab, host, "blue", "web", "--publish", "8080:80"), attached(lab, host, "blue", "db")
-    before = addressed(host)
-    with released_package(lab) as package:
-        host.stop()
-        host.start(package)
-        host.kill()
-    assert "routed4" not in host.run("nft", "list", "ruleset").stdout, "the tables are that version's"
-    with serving(web), pings_between(web, db):
-        lose_state(host)
-        host.start()
-        assert addressed(host) == before
-        host.wait_in_sync()
-        assert fetched(host, host.address, 8080) == "hello"
 
 
 @pytest.mark.parametrize("lab", [1], indirect=True)

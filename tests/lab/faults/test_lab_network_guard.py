@@ -99,8 +99,7 @@ def test_first_packet_passes_another_programs_dnat_into_its_own_network(lab2, ov
             assert ask(caller.ns, ip, 81, "udp")[0] == web.name
 
 
-@pytest.mark.parametrize("release", releases.SUPPORTED)
-def test_routed_connections_survive_a_rollback_and_an_upgrade(lab2, overlay, attach, stack, release):
+def test_routed_connections_survive_a_rollback_and_an_upgrade(lab2, overlay, attach, stack):
     host = lab2.hosts[0]
     web = attach(host, overlay, "--publish", "8080:8000")
     bridge = names.BRIDGE + web.devices
@@ -109,7 +108,7 @@ def test_routed_connections_survive_a_rollback_and_an_upgrade(lab2, overlay, att
     wires.ip("-n", lab2.lan, "route", "replace", web.v4, "via", host.address)
     calls = [stack.enter_context(connect(web.ns, ip, 8000)) for ip in LAN]
     calls.append(stack.enter_context(connect(lab2.lan, host.address, 8080)))
-    with released_package(lab2, release) as old:
+    with released_package(lab2, releases.PREVIOUS) as old:
         for package, count in ((old, 0), (None, 2)):
             host.stop()
             host.start(package)

@@ -38,7 +38,7 @@ def nft(host, release, *words):
 
 
 @pytest.mark.parametrize("release", [nfts.OLDEST, *nfts.NEWER])
-def test_an_upgrade_removes_the_harmful_sets_and_a_rollback_keeps_all_state(
+def test_an_upgrade_removes_the_harmful_sets_and_keeps_all_state(
     lab2, install, new_network, attach, stack, release
 ):
     host, old = lab2.hosts[0], stack.enter_context(released_package(lab2, UNPORTABLE))
@@ -72,19 +72,17 @@ def test_an_upgrade_removes_the_harmful_sets_and_a_rollback_keeps_all_state(
     assert oldest_nft_works() == (release == nfts.OLDEST)
     table = policy_table()
 
-    for package in (None, old, None):
-        host.stop()
-        host.start(package)
-        host.wait_in_sync()
-        if package is None:
-            wait_for("the oldest nft reads the tables", NOTICED_S, oldest_nft_works)
-        assert policy_table() == table, "a new table would lack the connections that opened meanwhile"
-        served.sendall(b"!")
-        assert masqueraded.recv(1) == b"!"
-        calls += (stack.enter_context(connect(*way)) for way in ways)
-        assert {exchange(each)[0] for each in calls} == {first.name}
-        with promise("the policy lets no forbidden packet through"):
-            assert ask(stranger.ns, first.v4, 8000, seconds=SILENCE_S) == "TimeoutError"
+    host.stop()
+    host.start()
+    host.wait_in_sync()
+    wait_for("the oldest nft reads the tables", NOTICED_S, oldest_nft_works)
+    assert policy_table() == table, "a new table would lack the connections that opened meanwhile"
+    served.sendall(b"!")
+    assert masqueraded.recv(1) == b"!"
+    calls += (stack.enter_context(connect(*way)) for way in ways)
+    assert {exchange(each)[0] for each in calls} == {first.name}
+    with promise("the policy lets no forbidden packet through"):
+        assert ask(stranger.ns, first.v4, 8000, seconds=SILENCE_S) == "TimeoutError"
     host.json("service", "rm", service["id"])
 
 

@@ -244,7 +244,7 @@ def test_endpoints_stay_closed_without_the_policys_own_table_while_the_daemon_is
         assert not arrived
 
 
-@pytest.mark.parametrize("release", ["0.2.1559", "30fb2b0d", *releases.SUPPORTED])  # and a build between them
+@pytest.mark.parametrize("release", ["0.2.1559", *releases.SAFE])
 def test_endpoints_stay_closed_and_connected_in_a_rollback_and_an_upgrade(lab2, make_site, release):
     site = make_site()
     host, calls = site.one, []

@@ -9,6 +9,7 @@ from meshctl.client import Client
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.labtools import released_package
+from tests.support import releases
 from tests.support.advice import NOTICED_S
 from tests.support.forgetting import NEEDS_ALL_TRACKED, TRACKS_ALL
 from tests.support.lab_services import PROTOCOLS, set_br_netfilter, site_in
@@ -18,7 +19,6 @@ from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 pytestmark = pytest.mark.long
 
 BEFORE_TRACKING = "0.1.0 (third)"
-OTHER_TRACKING = "0.2.1807"  # has other rules for the same sets, and cannot read a compressed log
 HIGH = 50051
 
 
@@ -203,44 +203,9 @@ def test_connections_survive_the_upgrade_from_a_version_without_tracking(lab2, o
 
 
 @NEEDS_ALL_TRACKED
-@pytest.mark.parametrize("isolated_by", ["previous", "this"])
-def test_connections_without_a_policy_are_known_after_a_change_of_version(
-    lab2, new_network, serving, stack, isolated_by
-):
-    host, network, opened, served = lab2.hosts[1], new_network(), [], []
-    web, db = serving(lab2.hosts[0], "web", network=network), serving(host, "db", network=network)
-
-    def call_both_ways():
-        host.wait_in_sync()
-        for calls, client, server in ((opened, db, web), (served, web, db)):
-            calls += (stack.enter_context(connect(client.ns, server.v4, HIGH, each)) for each in PROTOCOLS)
-        assert all(map(exchange, opened + served))
-
-    def only_tracks():
-        return "m_watched" not in host.run("nft", "-t", "list", "table", "bridge", "meshd_policy").stdout
-
-    wait_for("the verdicts of earlier tests to go", NOTICED_S, only_tracks)
-    call_both_ways()
-    with released_package(lab2, "0.2.1559") as old:
-        try:
-            for version in [(old,), ()][: 1 + (isolated_by == "this")]:
-                host.stop()
-                host.start(*version)
-                call_both_ways()
-                assert only_tracks() == (not version)
-            policy(lab2, "isolate", network, "--select", "db")
-            assert all(map(exchange, opened))
-            with promise("the policy lets no forbidden packet through"):
-                assert all(map(is_silent, served))
-        finally:
-            host.stop()
-            host.start()
-
-
-@NEEDS_ALL_TRACKED
 @pytest.mark.parametrize("flushed", [False, True], ids=["kept", "flushed"])
 @pytest.mark.parametrize("options", [(), ("--ipv6",)], ids=["ipv4", "dual"])
-def test_connections_are_known_after_a_rollback_and_an_upgrade_that_change_the_tracking_rules(
+def test_connections_are_known_after_a_rollback_and_an_upgrade(
     lab2, new_network, serving, stack, options, flushed
 ):
     host, network, opened = lab2.hosts[1], new_network(*options), []
@@ -261,9 +226,8 @@ def test_connections_are_known_after_a_rollback_and_an_upgrade_that_change_the_t
         return table()
 
     wait_for("the verdicts of earlier tests to go", NOTICED_S, lambda: "m_watched" not in table())
-    with released_package(lab2, OTHER_TRACKING) as old:
+    with released_package(lab2, releases.PREVIOUS) as old:
         before, after = restart(old), restart()
-    assert ("m_syn_in4" in before, "m_syn_in4" in after) == (False, True)
     assert flushed or before.splitlines()[0] == after.splitlines()[0], "the upgrade has recreated the table"
     policy(lab2, "isolate", network, "--select", "db")
     assert all(map(exchange, opened))

@@ -4,10 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from meshctl.lab.host import wait_for
-from tests.lab.labtools import released_package
-from tests.support.advice import NOTICED_S
-from tests.support.forgetting import TABLE, abort, assert_senders_are_reset, entries, sets_of
+from tests.support.forgetting import abort, assert_senders_are_reset, entries, sets_of
 from tests.support.lab_services import set_br_netfilter, site_in
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange, socket_in
@@ -163,37 +160,3 @@ def test_older_translated_connections_follow_a_first_isolation(
         assert all(map(exchange, older))
     else:
         assert_reset(*older)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
-@pytest.mark.parametrize("full", [False, True], ids=["reduced", "full"])
-def test_release_before_the_setting_tracks_all_and_resets_the_untracked(
-    lab2, host, overlay, serving, call, release, full
-):
-    web, db, other = serving(lab2.hosts[0], "web"), serving(host, "db"), serving(host, "other")
-    tracked = [call(db, web.v4, protocol="udp")]
-    if full:
-        isolate(host, overlay, "other")
-        tracked.append(call(other, web.v4))
-    wait_for(
-        "the form",
-        NOTICED_S,
-        lambda: ("m_watched" in host.run("nft", "-t", f"list table {TABLE}").stdout) == full,
-    )
-    untracked = [call(db, web.v4), call(web, db.v4)]
-    with released_package(lab2, release) as old:
-        host.stop()
-        config = host.dir / "etc" / "meshd.toml"
-        config.write_text(config.read_text().replace('tracking = "isolated"', ""))
-        try:
-            host.start(old)
-            host.wait_in_sync()
-            tracked.append(call(db, web.v4))
-            assert all(map(exchange, untracked + tracked))
-            isolate(lab2.hosts[0], overlay, "db")
-            assert all(map(exchange, tracked))
-            assert_reset(*untracked)
-        finally:
-            host.stop()
-            host.start()

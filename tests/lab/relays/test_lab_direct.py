@@ -13,7 +13,6 @@ from meshctl.lab.host import wait_for
 from meshctl.lab.ping import Ping
 from meshd.config import GOSSIP_PORT, WIREGUARD_PORT
 from meshd.core.wire.header import VERSION, PayloadType
-from tests.lab.labtools import released_package
 from tests.lab.lines import LongLine, add_outer_router, pppoe, received_bytes
 from tests.lab.sites import ORDINARY_HOMES, RESUMES_S, carries, complaints, member, reaches, sites, talk
 from tests.support.advice import ends, run
@@ -22,7 +21,6 @@ from tests.support.sockets import connect, exchange, socket_in
 pytestmark = pytest.mark.timeout(1800)
 
 TWO_HOMES = (Home(1, (2,)), Home(2, (3,)))
-BEFORE_DIRECT_PATHS = "0.2.2161"
 SIZE = 1_000_000
 
 
@@ -233,33 +231,3 @@ def test_shared_port_is_open_only_to_probed_routers_and_passes_no_handshake(tmp_
         send(site.switch(one), PayloadType.DATA, b"abcd")  # the control, which the socket's filter drops
         wait_for("the control arrives", 10, lambda: datagrams_for_gossip(one) > 0)
         assert datagrams_for_gossip(one) == 1
-
-
-@pytest.mark.long
-def test_hosts_stay_on_the_relay_beside_the_last_release_and_after_a_rollback(tmp_path):
-    with (
-        sites(tmp_path, 3, TWO_HOMES, bare=True) as site,
-        released_package(site.lab, BEFORE_DIRECT_PATHS) as old,
-    ):
-        server, one, far = site.hosts
-        for host in site.hosts:
-            site.join(host, package=None if host is one else old)
-        pair = site.containers("blue", one, far)
-        talk(*pair)
-        for host in (far, server):
-            is_relayed_because(one, far, f"{host.name}'s version has no direct paths")
-            host.stop()
-            host.start()
-        goes_direct(site, pair)
-
-        for host, end, has_table in ((far, far.stop, False), (one, one.kill, True)):
-            end()
-            host.start(old)
-            reaches(one, far, "relay", server)
-            wait_for("traffic is relayed", RESUMES_S, lambda: passes_server(site, pair))
-            assert ("meshd_direct" in run(host, "nft list tables")) == has_table
-        site.redial(one)
-        talk(*pair)
-        site.all_alive()
-        for host in site.hosts:
-            ends(host)

@@ -2,7 +2,7 @@
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -11,7 +11,6 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab import dnssite
 from tests.lab.capture import Capture
-from tests.lab.labtools import released_package
 from tests.lab.sites import sites
 from tests.support.lab_lanaddress import (
     ADDRESSES,
@@ -28,7 +27,6 @@ from tests.support.sockets import Server, ask, connect, exchange
 
 V4, V6 = ADDRESSES
 LAN = ("192.0.2.0/24", "2001:db8::/64")
-WITHOUT_TRANSLATION = "0.2.1807"
 
 
 @pytest.fixture
@@ -200,33 +198,6 @@ def test_the_commands_judge_a_call_to_another_hosts_address_as_the_hosts(lab3, s
             assert_commands_say(lab3, caller, allowed, [host.address], port)
     for ip, words in ((two.address, "host1 masquerades calls"), ("192.168.7.7", "if a host has it")):
         assert words in one.json("policy", "test", stranger.name, ip, "--port", str(PORT))["reason"]
-
-
-@pytest.mark.long
-def test_a_host_rolls_back_and_its_upgrade_ends_a_masqueraded_flow(lab3, site, attach, overlay):
-    one = lab3.hosts[0]
-    backend = serve(lab3, site, overlay)
-    friend, stranger = callers(lab3, attach, overlay)
-    one.json("policy", "isolate", overlay, "--select", "app=friend", "--egress")
-    move_to(lab3, lab3.hosts[1])
-    with released_package(lab3, WITHOUT_TRANSLATION) as package, ExitStack() as stack:
-        direct = stack.enter_context(connect(friend.ns, backend.ips[0], 8000, "tcp"))
-        one.stop()
-        one.start(package)
-        one.wait_in_sync()
-        flow = stack.enter_context(connect(stranger.ns, V4, PORT, "udp"))
-        assert exchange(flow)[1] == one.address
-        assert (
-            "upgrade meshd" in lab3.hosts[1].meshctl("policy", "test", friend.name, V4, "--port=8080").stderr
-        )
-        one.stop()
-        one.start()
-        one.wait_in_sync()
-        assert_admitted(friend)
-        assert_denied(stranger)
-        assert exchange(direct)
-        with pytest.raises(TimeoutError):
-            exchange(flow)
 
 
 @pytest.mark.long

@@ -61,7 +61,7 @@ def test_clients_with_meshds_ports_as_source_get_replies(lab2, new_network, atta
 
 
 @pytest.mark.long
-def test_an_earlier_release_takes_the_rules_over_and_no_reply_reaches_its_sockets(lab2, new_network, attach):
+def test_no_reply_reaches_the_sockets_of_a_member_with_an_earlier_release(lab2, new_network, attach):
     """0.2.1807 keeps a container's source port, so its containers can open connections from meshd's ports."""
     one, two = lab2.hosts
     network = new_network()
@@ -84,14 +84,9 @@ def test_an_earlier_release_takes_the_rules_over_and_no_reply_reaches_its_socket
                 return bool(select.select([client], [], [], SILENCE_S)[0])
 
         try:
-            for package, port in ((old, 7947), (None, 4789)):
-                restart(two, package)
-                assert ("m_hosts4" in two.run("nft", "list ruleset").stdout) == (package is None)
-                assert is_answered(lab2.lan, port) == (package is None)
             restart(one, old)
             assert is_answered(accomplice.ns, 4790)
             with promise("no reply reaches a member's gossip or VXLAN port"):
                 assert [is_answered(accomplice.ns, port) for port in (4789, 7947)] == [False, False]
         finally:
-            for host in lab2.hosts:
-                restart(host, None)
+            restart(one, None)

@@ -4,10 +4,8 @@ import re
 
 import pytest
 
-from meshctl.lab.host import wait_for
 from meshd.model import SIDECAR_CUT_OFF
-from tests.lab.labtools import released_package
-from tests.real.rigs.endings import FAILS, KILLED, SERVER, SOON_S, compose, connect, expect, kill
+from tests.real.rigs.endings import FAILS, KILLED, SERVER, compose, connect, expect, kill
 from tests.real.rigs.realdocker import IMAGE
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -73,20 +71,3 @@ def test_a_service_that_cannot_start_is_reported_until_it_is_removed(wiki):
     docker.well("rm", "api")
     expect(here)
     assert re.search("(?s)could not start.*crash-cleared", here.meshctl("events", "--filter=name=api").stdout)
-
-
-@pytest.mark.parametrize("release", ["0.2.1807", "0.2.1987"])
-def test_a_rollback_leaves_no_alarm_that_cannot_end(wiki, release):
-    here, docker = wiki
-    there = docker.host
-    docker.run("db", "wiki", *compose(), command=FAILS)
-    expect(here, db="exit code 3")
-    with released_package(there.lab, release) as earlier:
-        there.stop()
-        there.start(earlier)
-        expect(here)
-        wait_for("agreement", SOON_S, lambda: here.status()["digest"] == there.status()["digest"])
-        assert there.meshctl("status", "--dismiss").returncode == 0
-        there.stop()
-    there.start()
-    expect(here, db="exit code 3")

@@ -3,17 +3,15 @@
 import pytest
 
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import released_package
 from tests.real.rigs.realdocker import IMAGE
 
 pytestmark = pytest.mark.long
 
 SOON_S = 60.0
-WITHOUT_LAST_RUNS = "0.2.1807"
 SERVER = ("sh", "-c", "trap 'exit 0' TERM; sleep 999 & wait")
 
 
-def test_stopped_containers_are_reported_also_after_a_rollback(engines):
+def test_stopped_containers_are_reported_also_after_a_restart(engines):
     here, docker = engines[0].host, engines[1]
     there = docker.host
     here.json("network", "create", "wiki")
@@ -43,12 +41,8 @@ def test_stopped_containers_are_reported_also_after_a_rollback(engines):
         here.start()
         wait_for("the status after a restart", SOON_S, lambda: summary in here.meshctl("status").stdout)
 
-        with released_package(there.lab, WITHOUT_LAST_RUNS) as earlier:
-            there.stop()
-            there.start(earlier)
-            wait_for("a warning", SOON_S, lambda: "upgrade meshd" in str(here.get("stopped")["warnings"]))
-            docker.well("stop", "unseen")
-            there.stop()
+        there.stop()
+        docker.well("stop", "unseen")
         there.start()
         wait_for("the list", SOON_S, lambda: listed() == expected | {"unseen": (0, False)})
         assert "db last ran on host2, until" in here.meshctl("trace", "app", "db").stderr

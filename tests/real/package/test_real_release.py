@@ -173,7 +173,7 @@ def test_rpm_has_the_files_of_the_debian_package(release, architecture, machine,
         return {one[digest].rpartition("/")[2] for digest in one.keys() - other.keys()}
 
     # The two commands name another Python. The Debian package also has a file "meshd" for lintian.
-    assert only_in(in_deb, in_rpm) == {"meshd", "meshctl", "hold-names"}
+    assert only_in(in_deb, in_rpm) == {"meshd", "meshctl"}
     assert only_in(in_rpm, in_deb) - {"LICENSE"} == {
         "meshd",
         "meshctl",
@@ -226,7 +226,7 @@ def test_unsuitable_checkout_is_refused(clone, change, error):
 def test_apt_installs_from_the_folder_and_upgrades_to_the_next_release(lan, release):
     first, second = lan.hosts
     folder = second.root / "srv/meshd"
-    sh(f"rm *; cp '{released_deb(releases.ALL[-1])}' .; {INDEX_EARLIER_RELEASE}", folder)
+    sh(f"rm *; cp '{released_deb(releases.PREVIOUS)}' .; {INDEX_EARLIER_RELEASE}", folder)
     for host in lan.hosts:
         assert not re.search("(?m)^[WE]:", host.sh(f"exec 2>&1; {FROM_FOLDER}"))
     second.run("meshctl", "join", json.loads(first.sh("meshctl -o json init"))["token"])
@@ -241,7 +241,7 @@ def test_apt_installs_from_the_folder_and_upgrades_to_the_next_release(lan, rele
 
 
 def test_apt_upgrades_the_last_release_from_a_signed_folder_on_a_web_server(lan, release, tmp_path_factory):
-    form(lan, released_deb(releases.ALL[-1]))
+    form(lan, released_deb(releases.PREVIOUS))
     server, host = lan.hosts
     folder = server.root / "srv/meshd"
     new_key = f"""

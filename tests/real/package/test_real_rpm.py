@@ -67,7 +67,7 @@ LEFTOVERS = "find /etc /usr /var /opt /run -xdev -name '*meshd*' -o -name '*mesh
 def rpms(packages, tmp_path_factory):
     """The RPMs of this checkout and of the last release's code, by version."""
     folder = tmp_path_factory.mktemp("rpms")
-    debs = {VERSION: packages[VERSION], EARLIER: released_deb(releases.ALL[-1])}
+    debs = {VERSION: packages[VERSION], EARLIER: released_deb(releases.PREVIOUS)}
     return {
         version: Path(call(ROOT / "systemd/rpm/build", shutil.copy(deb, folder)).strip())
         for version, deb in debs.items()

@@ -51,7 +51,8 @@ class Released:
 
     def __init__(self, lab: Lab, release: str, package: Path) -> None:
         self.lab = lab
-        self.is_supported = release in releases.SUPPORTED
+        self.is_previous = release == releases.PREVIOUS
+        self.is_safe = release in releases.SAFE
         self.package = package
 
     def ask(self, host: Host, *words: str) -> Any:
@@ -95,7 +96,7 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
 
 @pytest.fixture(
     params=[
-        pytest.param(each, marks=pytest.mark.ci) if each == releases.MINIMUM else each
+        pytest.param(each, marks=pytest.mark.ci) if each in (releases.FIRST, releases.PREVIOUS) else each
         for each in releases.ALL
     ]
 )
@@ -161,7 +162,7 @@ def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packe
         runtimes[host.name].add("pod", f"/run/netns/{lab.container(f'pod-{host.number}')}")
     agree(hosts)
     networks = {*NETWORKS}
-    back = [("back", released.package)] if released.is_supported else []
+    back = [("back", released.package)] if released.is_previous else []
     for step, package in (("up", None), *back):
         for number, host in enumerate(hosts):
             before = kept(hosts)
@@ -170,7 +171,7 @@ def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packe
                 host.start(package)
                 agree(hosts)
             assert kept(hosts) == before
-            wait_for_version_alarm(hosts[0], [] if released.is_supported else hosts[number + 1 :])
+            wait_for_version_alarm(hosts[0], [] if released.is_safe else hosts[number + 1 :])
             for each in containers.values():
                 no_ping_is_lost([*itertools.permutations(each, 2)])
             runtimes[host.name].check("pod")
@@ -200,7 +201,7 @@ def test_hosts_of_both_versions_join_by_each_others_tokens(lab: Lab, released: R
     token = released.begin(first, "init")["token"]
     second.json("join", token, *own(second))
     start(second)
-    flags = [] if released.is_supported else ["--shared"]  # the first release knows no other kind
+    flags = [] if released.is_safe else ["--shared"]  # the first release knows no other kind
     released.begin(third, "join", second.json("token", *flags)["token"])
     agree(lab.hosts)
 
@@ -216,7 +217,7 @@ def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_pac
     try:
         form(lan, old)
         first, second = lan.hosts
-        for package in (new, old) if release in releases.SUPPORTED else (new,):
+        for package in (new, old) if release == releases.PREVIOUS else (new,):
             # a `meshctl run` of the version before ends its endpoint though its files were replaced
             with pinged(second, first):
                 for host in lan.hosts:

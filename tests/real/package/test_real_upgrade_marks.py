@@ -35,7 +35,7 @@ STRICT_FIREWALL = """table inet site {
 ADD_QDISCS = "for dev in $(ip -o link | grep -oE ' mox?[0-9a-f]{8}'); do tc qdisc add dev $dev clsact; done"
 
 OTHER_MARKS = "0.2.1559"  # the last release with other packet marks
-OTHER_MASKS = ("/0x800ffff", "/0x89001fff")  # of its routing rules, which 0.2.1807 also adds when it stops
+OTHER_MASKS = ("/0x800ffff", "/0x89001fff")  # of its routing rules
 
 
 @pytest.fixture
@@ -91,7 +91,7 @@ def swap(host, package, calls, is_done):
     assert [each for each in calls if isinstance(ask(*each, "udp"), str)] == []
 
 
-@pytest.fixture(params=[OTHER_MARKS, releases.MINIMUM])
+@pytest.fixture(params=[OTHER_MARKS, releases.PREVIOUS])
 def versions(lab, stack, request):
     """Start all hosts with a release. Return the packages to run next, in which None is this version."""
     package = stack.enter_context(released_package(lab, request.param))
@@ -100,7 +100,7 @@ def versions(lab, stack, request):
         host.start(package)
     for host in lab.hosts:
         host.wait_alive(2)
-    return [None, package, None] if request.param == releases.MINIMUM else [None, None]
+    return [None, package, None] if request.param == releases.PREVIOUS else [None, None]
 
 
 def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack, versions):

@@ -127,7 +127,7 @@ def goes_on(client):
 
 
 def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_package(packages):
-    earlier = released_deb(releases.MINIMUM)
+    earlier = released_deb(releases.PREVIOUS)
     with ExitStack() as stack:
         lan = BootedLan(2)
         stack.callback(lan.remove)

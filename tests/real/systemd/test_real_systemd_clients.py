@@ -33,7 +33,7 @@ def helper_pid(host: BootedHost) -> int:
 def test_a_client_survives_a_reboot_an_upgrade_and_a_rollback(
     tmp_path: Path, packages: dict[str, Path]
 ) -> None:
-    old = released_deb(releases.MINIMUM)
+    old = released_deb(releases.PREVIOUS)
     lan = BootedLan(2, ["wireguard-go"])
     try:
         form(lan, packages[VERSION])

@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 SITE, OUTSIDE = "192.0.2.1", "203.0.113.80"
 SOON_S = 90
-WITHOUT_STANDBY = "0.2.1559"  # the last release whose DNS proxies end with the daemon
 RESOLVER = f"""[Service]
 ExecStart=/usr/sbin/dnsmasq -k --no-hosts --no-resolv --bind-interfaces --listen-address={SITE} \
   --address=/example.org/{OUTSIDE} --address=/#/
@@ -159,19 +158,10 @@ def test_needrestart_restarts_the_daemon_without_disturbing_names_or_clients(hos
     wait_for("the old helper to exit", lambda: "docker-names" not in host.sh("needrestart -l -b"), SOON_S)
 
 
-def test_docker_containers_keep_their_names_in_a_rollback_and_the_upgrade_after_it(host, packages):
-    for package in (released_deb(WITHOUT_STANDBY), packages[VERSION]):
-        with never_denied(host, "api"):
-            install(host, package)
-        wait_for("the old helper to exit", lambda: helpers(host) == 1, SOON_S)
-    tables = "nsenter -n -t $(docker inspect -f {{.State.Pid}} api) nft list tables"
-    wait_for("only one table", lambda: host.sh(tables).count("meshd") == 1, SOON_S)
-
-
 def test_upgrade_from_the_last_release_works_while_its_root_helpers_run(host, packages):
     """The helpers outlive the files that they were started from."""
     (newer,) = helper_pids(host)
-    install(host, released_deb(releases.ALL[-1]))
+    install(host, released_deb(releases.PREVIOUS))
     wait_for(
         "the release's own helper", lambda: helpers(host) == 1 and newer not in helper_pids(host), SOON_S
     )

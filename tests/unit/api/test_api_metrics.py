@@ -78,7 +78,7 @@ async def test_each_figure_comes_from_its_own_source():
         ("meshd_alarm", "disk"): 1, ("meshd_alarm", "names"): 1, ("meshd_network_endpoints", "blue"): 2,
     }  # fmt: skip
     kinds = [key[1] for key in samples if key[0] == "meshd_repairs_total"]
-    assert kinds == ["addr", "fdb", "link", "neigh", "nexthop", "nft", "route", "rule"]
+    assert kinds == ["addr", "fdb", "link", "neigh", "nft", "route", "rule"]
 
 
 @pytest.mark.parametrize(("hosts", "ago_s"), [(1, 100), (2, -1)])

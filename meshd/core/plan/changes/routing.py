@@ -59,7 +59,7 @@ def rule_copies_before_vpn(entries: Iterable[Entry], rules: Iterable[RoutingRule
     """Return copies of the rules in ``entries`` that come before a VPN's ``rules``, if those capture them.
 
     wg-quick adds its rules without a priority, so the kernel numbers them downwards from meshd's. The
-    originals stay, because earlier versions look for them after a rollback.
+    originals stay in place.
     """
     ahead = [
         each.priority

@@ -92,7 +92,7 @@ def choose(wanted: AddressCriteria, held: Sequence[LocalAddress], source: Source
     family = wanted.family or (ip_version_of(wanted.before) if wanted.before else 0)
     held = [each for each in held if family in (0, ip_version_of(each.ip)) and not each.loopback]
     if any(each.ip == wanted.before and (each.here or not wanted.bind) for each in held):
-        return _corrected_legacy_address(wanted, held) or wanted.before
+        return wanted.before
     others = (*wanted.seeds, *wanted.peers)
     if here := [each for each in held if each.here]:
         return _choose_address_on_nic(others, here, source)
@@ -165,18 +165,6 @@ def peer_on_other_subnet(
                 if ip in network:
                     return peer, other
     return None
-
-
-def _corrected_legacy_address(wanted: AddressCriteria, held: Sequence[LocalAddress]) -> bytes:
-    """Return the address to switch to if an earlier version of meshd chose the wrong one, or else b"".
-
-    Earlier versions used the default route's address even if the host had joined through another interface.
-    Later versions also store the interface (``wanted.nic``), so their choice is left alone.
-    """
-    if wanted.bind or wanted.nic:
-        return b""
-    found = peer_on_other_subnet(wanted.before, held, [seed for seed in wanted.seeds if seed in wanted.peers])
-    return found[1].ip if found else b""
 
 
 def _choose_initial(

@@ -20,7 +20,7 @@ OWN_MAC_MODES = ("bridge", "private", "vepa")
 """The macvlan modes in which an endpoint has its own MAC. In all other modes it has the parent NIC's."""
 
 IPVLAN_HOST_ACCESS = "ipvlan-host-access"
-"""The daemon adds this option to ipvlan networks with --host-access, so that older versions refuse them."""
+"""The daemon adds this option to ipvlan networks with --host-access, so that unsafe peers refuse them."""
 
 SHIM_MODES = ("bridge", "vepa", *MODES["ipvlan"])
 """Modes in which the host can reach the endpoints through a macvlan or ipvlan device on the same parent.

@@ -28,6 +28,6 @@ def with_version_history(tables: Tables, edit: Item) -> Item:
     if history is not None and history.version == edit.version:
         return edits.with_ancestor_versions(edit, edits.ancestor_versions(history))
     writer = tables.members.get(edit.version.writer)
-    if writer is not None and not capabilities.is_too_old(writer):
+    if writer is not None and not capabilities.is_unsafe_peer(writer):
         return edits.with_ancestor_versions(edit, [edit.version])
     return edit

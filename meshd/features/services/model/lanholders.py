@@ -38,7 +38,7 @@ def all_claims(tables: Tables) -> dict[bytes, dict[HostId, LanClaim]]:
 def has_current_claims(tables: Tables, host: HostId) -> bool:
     """Return whether a host's daemon is alive and knows LAN addresses, so that its claims are current."""
     member = tables.members[host]
-    return member.state is State.ALIVE and not capabilities.is_too_old(member)
+    return member.state is State.ALIVE and not capabilities.is_unsafe_peer(member)
 
 
 def current_holder(tables: Tables, claims: dict[HostId, LanClaim]) -> HostId | None:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.rtnetlink import addresses, hostroutes, neighbours, nexthops
+from meshd.system.kernel.rtnetlink import addresses, hostroutes, neighbours
 from meshd.system.kernel.rtnetlink.addresses import (
     IFA_ADDRESS,
     IFA_CACHEINFO,
@@ -38,10 +38,9 @@ from meshd.system.kernel.rtnetlink.hostroutes import (
     RTMSG,
 )
 from meshd.system.kernel.rtnetlink.neighbours import NDA_DST, NDA_LLADDR, NDMSG, NUD_PERMANENT
-from meshd.system.kernel.rtnetlink.nexthops import NHA_ID, NHMSG
 
 NEWADDR, NEWROUTE = addresses.RTM_NEWADDR, hostroutes.RTM_NEWROUTE
-NEWNEIGH, NEWNEXTHOP = neighbours.RTM_NEWNEIGH, nexthops.RTM_NEWNEXTHOP
+NEWNEIGH, NEWNEXTHOP = neighbours.RTM_NEWNEIGH, 104
 
 IFA_LABEL, IFA_BROADCAST, IFA_RT_PRIORITY, IFA_F_MANAGETEMPADDR = 3, 4, 9, 0x100
 # The address flags that user space may set, and that are therefore copied with an address: HOMEADDRESS,
@@ -56,6 +55,8 @@ RT_TABLE_LOCAL, RTN_LOCAL, RTM_F_CLONED, RTNH_F_ONLINK = 255, 2, 0x200, 4
 CLOCK_TICKS_A_S = 100  # USER_HZ, the unit of rta_expires
 
 NDA_IFINDEX, NDA_PROTOCOL = 8, 12
+NHMSG = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
+NHA_ID, NHA_FDB = 1, 11
 NTF_ROUTER, NTF_KEPT = 0x80, 0x10 | 0x80  # NTF_KEPT: the neighbour flags to copy (EXT_LEARNED, ROUTER)
 NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP = 5, 6, 7, 8
 
@@ -132,7 +133,7 @@ def read(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     with suppress(KernelError):  # nexthop objects need Linux 5.3
         selection = bytes(NHMSG.size) + frames.pack_u32(NHA_OIF, index)
         for (family, _, protocol, _, flags), said in _dump_netlink_objects(link, NEWNEXTHOP, selection):
-            if said.get(NHA_OIF) == _U32.pack(index) and nexthops.NHA_FDB not in said:
+            if said.get(NHA_OIF) == _U32.pack(index) and NHA_FDB not in said:
                 found.append(
                     _to_config_item(NEWNEXTHOP, (family, 0, protocol, 0, flags & RTNH_F_ONLINK), said)
                 )

@@ -11,8 +11,8 @@ neighbour answers. Two simpler designs fail:
 * An empty bridge loses its carrier, and ``ignore_routes_with_linkdown`` would then skip the route.
 
 Hosts with VRFs often move the rule for the local table behind other rules. So we add a rule that looks up the
-local table early, for the tunnel's prefix only. We also keep the two routes that earlier versions use in the
-main table: one to the WireGuard device, and an ``unreachable`` fallback.
+local table early, for the tunnel's prefix only. The main table has two more routes: one to the WireGuard
+device, and an ``unreachable`` fallback.
 
 plan/tunnel.py declares these entries. They are no RouteSet, because they must be written between the creation
 of the tunnel's devices and that of the VXLAN devices, and even if the former fails (agent/tunnels.py).

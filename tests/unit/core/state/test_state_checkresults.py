@@ -27,14 +27,6 @@ def test_health_results_round_trip_per_family_and_older_releases_see_the_first(r
     assert keep_results_for((), endpoint) == BLANK
 
 
-@pytest.mark.parametrize(
-    ("field", "expected"), [("passing", HealthCheckResult.PASSING), ("failing", HealthCheckResult.FAILING)]
-)
-def test_health_result_from_a_rolled_back_host_overrides_per_family_details(field, expected):
-    endpoint = replace(with_check_results(BLANK, {"web"}, [HealthCheckResult.SLOW]), **{field: ("web",)})
-    assert get_check_result(endpoint, "web", 4) is get_check_result(endpoint, "web", 6) is expected
-
-
 def test_unknown_health_check_details_are_ignored():
     endpoint = replace(BLANK, passing=("web",), check_details=("web", "web passing sleepy"))
     assert get_check_result(endpoint, "web", 6) is HealthCheckResult.PASSING

@@ -1,11 +1,10 @@
 """The sweep, by which a host finds all the members that a partition has cut off."""
 
 import pytest
-from msgspec.structs import replace
 from swim_net import DIGEST, EPOCH, Driven, claim, host_id
 
 from meshd.core.swim.events import StreamProbe
-from meshd.core.swim.sweep import CAPABILITY, MEMBERS_MAX, PROMPT_ROUNDS, ROUND_S, ROUNDS
+from meshd.core.swim.sweep import MEMBERS_MAX, PROMPT_ROUNDS, ROUND_S, ROUNDS
 from meshd.messages import Ack, IndirectAck, Nack, Ping, PingReq, Restarting, View
 from meshd.model import Rank
 
@@ -14,13 +13,11 @@ SWEEP_S = ROUNDS * ROUND_S + 0.01
 LATE_S = PROMPT_ROUNDS * ROUND_S + 0.01
 
 
-def after_failed_probe(peers=PEERS, *, nacks=0, released=()):
+def after_failed_probe(peers=PEERS, *, nacks=0):
     """Return a host whose probe has just failed, and the peers that no ordinary probe has pinged."""
     host = Driven()
     for n in range(1, peers + 1):
-        record = claim(n)
-        features = () if n in released else (CAPABILITY,)
-        host.observe(replace(record, body=replace(record.body, features=features)))
+        host.observe(claim(n))
     first, _ = host.probe()
     host.step()
     for helper, request in host.sent(PingReq)[:nacks]:
@@ -43,11 +40,6 @@ def survivors(host, peers):
 def test_sweep_starts_only_if_most_helpers_are_silent(nacks, pinged):
     host, _ = after_failed_probe(nacks=nacks)
     assert len(dict(host.sent(Ping))) == pinged
-
-
-def test_no_sweep_starts_beside_a_release_that_believes_every_verdict():
-    host, peers = after_failed_probe(released=[4])
-    assert survivors(host, peers) == peers
 
 
 def test_sweep_pings_a_limited_number_of_members():

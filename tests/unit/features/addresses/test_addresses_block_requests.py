@@ -13,7 +13,7 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
-from meshd.model import NO_PARENT, Grant, Item, Kind, Released, Version
+from meshd.model import Grant, Item, Kind, Released, Version
 from meshd.system.agent.retries import RETRY_S
 from tests.support.world import attach
 from tests.unit.features.addresses.owners import NET, V4, V6, at_once, blue, give
@@ -94,7 +94,7 @@ async def test_a_refusal_is_cut_to_what_a_message_holds(hosts):
 
 
 @pytest.mark.parametrize("size", [1, 2])
-async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_newest_tombstone(hosts, size):
+async def test_answer_for_one_address_follows_its_newest_tombstone(hosts, size):
     one, two, *_ = hosts
     ended = [
         Item(
@@ -109,13 +109,8 @@ async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_n
         for n in (2, 3, 1)
     ]
     await one.writer.commit(ended)
-    namings = []
-    for letter in (b"x", b"y", b"z"):
-        _, first = one.grants.owner_and_block_at(NET, 0)
-        namings.append(grant_to_record(Grant(NET, 0, 1, one.me, one.me, first.grant, (letter * 16,))))
-        one.take(namings[-1])
     await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, NET, size, exact=True, start=8))
-    along = [ended[1], *namings[1:]] if size == 1 else namings[1:]
+    along = [ended[1]] if size == 1 else []
     assert one.said == [
         ("host2", [*(News((item,)) for item in along), BlockAnswer(7, tuple(one.disk.batches[-1]))])
     ]
@@ -178,21 +173,6 @@ async def test_grant_is_confirmed_only_if_uncontested_before_and_after_the_disk_
         three.alarms.report(ROLLED_BACK("state lost"))
     await answers.confirm_grants(three, two.me, Hold((grant.id,)))
     assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
-
-
-async def test_confirmation_lists_all_known_grants_and_each_networks_successors(hosts):
-    one, two, three, _ = hosts
-    keys, namings = [], set()
-    for network in (b"a" * 16, b"b" * 16):
-        first = grant_to_record(Grant(network, 0, 256, one.me, one.me, NO_PARENT))
-        naming = grant_to_record(Grant(network, 0, 1, one.me, one.me, first.id, (three.me,)))
-        await three.writer.commit([first, naming])
-        keys.append(first.id)
-        namings.add(naming.id)
-    three.writer.on_disk = trio.lowlevel.checkpoint
-    await answers.confirm_grants(three, two.me, Hold((b"?" * 16, *keys)))
-    ((_, (*along, word)),) = three.said
-    assert ({news.items[0].id for news in along}, word) == (namings, Held(tuple(keys)))
 
 
 async def test_a_single_address_goes_with_the_tombstone_of_who_had_it():

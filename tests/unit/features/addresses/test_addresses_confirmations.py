@@ -133,15 +133,6 @@ async def test_with_an_address_goes_who_had_it_last(cluster, said, monkeypatch):
     assert said == [(PEER, [News((ended[0],)), answer])]
 
 
-async def test_confirmation_carries_newly_appointed_successors(cluster, said, autojump_clock):
-    """Else space could be used that a successor, whom its holder has not heard of, does not know to be given away."""
-    named = Grant(NET, 0, 1, OTHER, OTHER, grant_id(GENESIS), (b"h" * 16,))
-    told(cluster, GENESIS, MINE, named)
-    cluster.on_event(FeatureMessageReceived(PEER, Hold((grant_id(MINE),))))
-    await answered(cluster)
-    assert said == [(PEER, [News((grant_to_record(named),)), Held((grant_id(MINE),))])]
-
-
 async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_said_so_or_after_a_while(
     cluster, said, nursery, autojump_clock
 ):

@@ -4,7 +4,6 @@ import pytest
 
 from meshd.errors import Conflict, NotFound
 from meshd.features.diagnose.requests import TraceRequest
-from meshd.features.diagnose.stopped import LAST_RUNS
 from meshd.features.networks import networks
 from meshd.features.services.model.table import service_id
 from meshd.model import Item, Kind, Service, Version
@@ -47,15 +46,6 @@ async def test_a_stop_does_not_change_which_project_is_meant(hosts, wiki, end):
     with pytest.raises(Conflict) as error:
         await ends(hosts[3], "app", "db")
     assert error.value.hint == "give one of: blog/app, wiki/app"
-
-
-async def test_a_host_with_an_earlier_version_causes_no_fallback(hosts, wiki):
-    await wiki[1].stop()
-    del hosts[1].peers.handlers[LAST_RUNS.name]
-    with pytest.raises(NotFound, match="in the Compose project wiki"):
-        await ends(hosts[0], "app", "db")
-    with pytest.raises(Conflict):
-        await ends(hosts[3], "app", "db")
 
 
 async def test_any_replica_stands_for_a_source_given_as_project_and_service(hosts):

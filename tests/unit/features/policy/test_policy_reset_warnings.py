@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from meshd.features.policy.enforce import enforceable
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite
 
@@ -41,11 +40,6 @@ async def test_isolate_names_the_hosts_where_it_newly_enforces_a_direction(site,
     if earlier is not None:
         await site.isolate(**earlier)
     assert named(await site.isolate(**wanted)) == hosts
-
-
-async def test_a_host_with_an_earlier_version_is_not_named(site):
-    del site.world.hosts[1].peers.handlers[enforceable.UNTRACKED_QUERY.name]
-    assert named(await site.isolate()) == ["host1"]
 
 
 async def test_apply_and_its_dry_run_warn_until_the_isolation_exists(site):

@@ -234,20 +234,6 @@ async def test_services_end_with_their_network(world):
     ] == [{}] * 4
 
 
-async def test_a_bridge_networks_service_moves_if_an_earlier_version_assigned_its_address(world):
-    one = world.hosts[0]
-    await network(one, "local", "bridge")
-    made = await create(one, network="local")
-    (record,) = one.store.all(Kind.LOCAL_SERVICE)
-    await manage.remove(one.features.services.ctx, "web")
-    await attach(one, ask("local", ips=(text_ip(made.ips[0]),)))
-    await one.writer.commit([record])
-    await manage.clean_up_local(one.features.services.ctx)
-    (moved,) = services(one)
-    assert moved.ips != made.ips
-    assert moved.ports == made.ports
-
-
 async def test_a_taken_port_names_the_host_and_its_holder(world):
     one, two, three = world.hosts
     listen(two, 8080)

@@ -72,7 +72,7 @@ def test_the_page_says_why_it_lacks_flows_or_stopped_containers(cluster, meshctl
     assert meshctl("map", str(file)).exit_code == 0
     found = data_of(file.read_text())
     assert found["traffic"]["flows"] == found["stopped"]["containers"] == []
-    assert "daemon is too old" in found["traffic"]["warnings"][0]
+    assert "Connections are not shown" in found["traffic"]["warnings"][0]
     assert found["stopped"]["warnings"] == ["Stopped containers are not shown: meshd is starting"]
 
 

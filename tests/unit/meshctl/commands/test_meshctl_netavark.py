@@ -86,16 +86,6 @@ def test_a_flag_that_cannot_be_honoured_is_refused(daemon, said, error):
     assert "POST /v1/networks" not in daemon.asked()
 
 
-def test_options_are_refused_if_the_daemon_is_too_old_to_compare_them(daemon):
-    daemon.answers["GET /v1/networks/blue"] = (200, BLUE)
-    daemon.answers["POST /v1/networks/compare/blue"] = (
-        404,
-        {"error": "no such path: /v1/networks/compare/blue"},
-    )
-    with pytest.raises(Failed, match="daemon is older than meshctl"):
-        podman.create_network(Client(str(daemon.path)), {"name": "blue", "options": {"encrypted": "yes"}})
-
-
 def test_podman_stores_only_its_own_options_and_routes(daemon):
     daemon.answers |= {"GET /v1/networks/blue": (200, BLUE), "POST /v1/networks/compare/blue": (200, [])}
     options = {"encrypted": "false", "mtu": "1450"}

@@ -145,14 +145,6 @@ def test_fdb_groups_entries_by_host_and_names_their_purpose(daemon, meshctl):
     ]
 
 
-def test_fdb_tells_an_older_daemon_from_an_unknown_network(daemon, meshctl):
-    daemon.answers["GET /v1/fdb/blue"] = (404, {"error": "no such path: /v1/fdb/blue"})
-    daemon.answers["GET /v1/networks/blue"] = (200, MADE)
-    assert "daemon is older than meshctl" in meshctl("network", "fdb", "blue").stderr
-    daemon.answers["GET /v1/networks/blue"] = (404, {"error": "no network blue"})
-    assert meshctl("network", "fdb", "blue").stderr == "error: no network blue\n"
-
-
 def test_rm_prints_nothing_for_people_and_the_answer_as_json(daemon, meshctl):
     daemon.answers["DELETE /v1/networks/blue"] = (200, {"removed": True})
     assert meshctl("network", "rm", "blue").stdout == ""

@@ -47,10 +47,9 @@ def test_a_trace_ends_at_the_first_wrong_step_with_the_verdict_and_what_to_do(da
     assert daemon.requests[-1].body == {"from": "web", "to": "192.0.2.9", "port": 80}
 
 
-@pytest.mark.parametrize("polls", [[{"watching": False}, {"watching": True}], [{}]], ids=["slow", "0.2.1987"])
-def test_operator_is_asked_to_connect_once_the_daemon_watches(monkeypatch, polls):
+def test_operator_is_asked_to_connect_once_the_daemon_watches(monkeypatch):
     ends = ENDS | {"watch_s": 15, "target": {"ip": "192.0.2.2", "host_name": "host2"}}
-    answers = iter(polls)
+    answers = iter([{"watching": False}, {"watching": True}])
     prompted = threading.Event()
     monkeypatch.setattr(tracing, "WATCH_POLL_S", 0)
     monkeypatch.setattr(tracing.click, "echo", lambda *_, **__: prompted.set())

@@ -19,7 +19,7 @@ import pytest
 from meshctl.lab import cluster
 from meshctl.namespaces import resolver
 from meshctl.namespaces.interface import loopback_up
-from meshctl.setup import distribution, install, join, uninstall
+from meshctl.setup import install, join, uninstall
 from meshctl.setup.operator import public_key
 from meshctl.setup.token import Token, encode, new_ring_key_text
 
@@ -161,14 +161,6 @@ def test_cards_that_took_router_advertisements_at_an_earlier_install_keep_them(m
         "note: everything is already installed\n",
     ]
     assert (tmp_path / ACCEPT_RA).read_text() == "a\nb\nc\nd\ne\n"
-
-
-def test_install_says_that_the_distribution_has_another_name_now(meshctl, monkeypatch):
-    modules = Path(install.__file__).parents[2]
-    monkeypatch.setattr(distribution, "remove_old_pip_metadata", {modules: [modules / "meshd/old.py"]}.get)
-    assert meshctl("install").stdout.startswith(
-        "pip now lists the package as meshd-network instead of meshd\nwrote "
-    )
 
 
 @pytest.mark.parametrize(

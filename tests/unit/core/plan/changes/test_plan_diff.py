@@ -14,7 +14,6 @@ from meshd.core.plan.changes.findings import list_kernel_differences
 from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import (
-    BROADCAST,
     Addr,
     BridgePortFlags,
     FdbKey,
@@ -166,48 +165,6 @@ def test_explicitly_removed_objects_are_deleted_even_with_deletions_disabled():
     assert diff(full, full, deletions=False, gone=gone) == []
 
 
-def of_an_earlier_version():
-    """The same kernel, with a nexthop and a group in place of the other host's address."""
-    had = wanted()
-    had.nexthops = dict.fromkeys((7, 107))
-    had.fdb = {key: FdbTarget(nhid=107) if target.dst else target for key, target in had.fdb.items()}
-    return had
-
-
-def test_legacy_nexthop_fdb_entry_is_migrated_behind_a_temporary_flood_entry():
-    full, had = wanted(), of_an_earlier_version()
-    ((key, target),) = [(key, target) for key, target in full.fdb.items() if target.dst]
-    meanwhile = FdbKey(VXLAN, BROADCAST, "self", target.dst)
-    turned = [
-        ops.PutFdb(meanwhile, target),
-        ops.DelFdb(key),
-        ops.PutFdb(key, target),
-        ops.DelFdb(meanwhile),
-    ]
-    assert diff(full, had, deletions=False) == turned
-    assert diff(full, had, deletions=True) == [*turned, ops.DelNexthop(107), ops.DelNexthop(7)]
-    full.fdb[meanwhile] = had.fdb[meanwhile] = target  # a network that carries broadcast has it for good
-    assert diff(full, had, deletions=False) == turned[1:3]
-
-
-def test_legacy_nexthop_stays_until_all_its_fdb_entries_are_migrated():
-    rows = {FdbKey(VXLAN, mac, "self"): FdbTarget(dst=IPS[n // 2]) for n, mac in enumerate(MACS)}
-    had = KernelObjects(fdb=dict.fromkeys(rows, FdbTarget(nhid=7)), nexthops={7: None})
-    todo = diff(KernelObjects(fdb=rows), had, deletions=False)
-    assert [op for op in todo if op.key in rows] == [
-        op for key in rows for op in (ops.DelFdb(key), ops.PutFdb(key, rows[key]))
-    ]
-    first, *_ = rows
-    gone = KernelObjects(fdb={first: had.fdb[first]}, nexthops=had.nexthops)
-    assert diff(KernelObjects(), had, deletions=False, gone=gone) == [ops.DelFdb(first)]
-
-
-def test_nexthop_used_by_a_retained_fdb_entry_is_not_deleted():
-    had = of_an_earlier_version()
-    kept = KernelObjects(fdb=had.fdb, links=had.links)
-    assert ops.DelNexthop not in map(type, diff(kept, had, deletions=True))
-
-
 def test_fdb_entry_with_the_wrong_vtep_is_moved():
     full, had = wanted(), wanted()
     ((key, target),) = [(key, target) for key, target in full.fdb.items() if target.dst]
@@ -351,7 +308,6 @@ def test_route_is_added_after_its_source_address_and_deleted_before_it():
         ("master", FdbTarget(local=True), VETH, FdbTarget(local=True)),
         ("self", FdbTarget(dst=bytes(4)), VETH, FdbTarget(local=True)),
         ("self", FdbTarget(dst=bytes(4)), VXLAN, FdbTarget()),
-        ("self", FdbTarget(nhid=7), VXLAN, FdbTarget(dst=bytes(4))),
     ],
 )
 def test_ordinary_fdb_change_needs_only_a_single_write(where, target, dev, there):
@@ -366,18 +322,9 @@ def test_recreated_firewall_tables_need_no_stale_element_deletions():
     assert todo == [ops.SetFirewall("new", ((ELEMENTS[0], b"0"), (ELEMENTS[1], b"1")))]
 
 
-def test_nexthops_are_deleted_with_their_fdb_entries_or_device():
-    had = of_an_earlier_version()
-    rows = {key: target for key, target in had.fdb.items() if target.nhid}
-    for also, count in (({}, 0), ({"fdb": rows}, 2), ({"links": {VXLAN: had.links[VXLAN]}}, 2)):
-        todo = diff(KernelObjects(), had, deletions=False, gone=KernelObjects(nexthops=had.nexthops, **also))
-        assert kinds(todo).count("DelNexthop") == count
-
-
 # --- property: carried out on a strict kernel, the difference leaves none --------------------------------------
 MACS = [bytes([2, 0, 0, 0, 0, n]) for n in range(3)]
 IPS = [bytes([10, 0, 0, n]) for n in range(3)]
-GROUPS = [(n, 100 + n) for n in range(2)]
 
 
 ELEMENTS = [build_element("everywhere4", b"\x06", bytes((0, n))) for n in range(3)]
@@ -389,9 +336,6 @@ def kernels(draw, right=False):
     kernel = KernelObjects(firewall=draw(st.sampled_from(["", "table a", "table b"])))
     if kernel.firewall:
         kernel.elements = draw(st.dictionaries(st.sampled_from(ELEMENTS), st.sampled_from((b"1", b"2"))))
-    for single, group in draw(st.lists(st.sampled_from(GROUPS), unique=True)) if not right else ():
-        kernel.nexthops |= dict.fromkeys((single, group))
-    groups = sorted(id_ for id_ in kernel.nexthops if id_ >= GROUPS[0][1])
     for net in draw(st.lists(st.sampled_from("12"), unique=True)):
         bridge, vxlan, veth = f"mo{net}", f"mv{net}", f"mh{net}"
         mac, mtu = draw(st.sampled_from(MACS)), draw(st.sampled_from([1400, 1500]))
@@ -418,8 +362,7 @@ def kernels(draw, right=False):
         kernel.addrs |= {Addr(bridge, ip, 24): None for ip in draw(st.sets(st.sampled_from(IPS)))}
         for key_mac in draw(st.sets(st.sampled_from(MACS))):
             plain = FdbTarget(dst=draw(st.sampled_from(IPS)))
-            grouped = FdbTarget(nhid=draw(st.sampled_from(groups))) if groups else plain
-            kernel.fdb[FdbKey(vxlan, key_mac, "self")] = draw(st.sampled_from([plain, grouped]))
+            kernel.fdb[FdbKey(vxlan, key_mac, "self")] = plain
             for port in (vxlan, veth):
                 if port in kernel.links and kernel.links[port].master and draw(st.booleans()):
                     kernel.fdb[FdbKey(port, key_mac, "master")] = FdbTarget(local=port == veth)
@@ -449,7 +392,6 @@ def test_applying_the_diff_reaches_the_desired_state_and_deletes_only_if_allowed
 
     fake = FakeKernel(copy.deepcopy(have))
     assert fake.apply(diff(want, have, deletions=False)) == []
-    assert fake.state.nexthops == have.nexthops
     for name in ("links", "fdb", "neigh", "elements"):
         before, after, wish = (getattr(kernel, name) for kernel in (have, fake.state, reachable))
         assert {key: after.get(key) for key in wish} == wish

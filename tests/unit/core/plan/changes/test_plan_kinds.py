@@ -20,7 +20,6 @@ IP, SOURCE, MAC = ip4("10.1.0.0"), ip4("10.2.0.1"), b"\2\0\0\0\0\1"
         (ops.DelAddr(Addr("mo1", bytes(16), 64)), "addr ::/64 dev mo1", "mo1"),
         (ops.PutRoute(Route("ms1", IP, SOURCE)), "route 10.1.0.0 dev ms1 src 10.2.0.1", "ms1"),
         (ops.DelRoute(Route("mo1", IP, SOURCE, 24, 7)), "route 10.1.0.0/24 dev mo1 table 7 src 10.2.0.1", "mo1"),
-        (ops.DelNexthop(7), "nexthop id 7", ""),
         (ops.PutFdb(FdbKey("mv1", MAC, "master"), FdbTarget()), "fdb 02:00:00:00:00:01 dev mv1 master", "mv1"),
         (ops.DelFdb(FdbKey("mv1", BROADCAST, "self", IP)), "fdb 00:00:00:00:00:00 dev mv1 dst 10.1.0.0 self", "mv1"),
         (ops.PutNeigh(NeighKey("mo1", IP), MAC), "neigh 10.1.0.0 dev mo1", "mo1"),

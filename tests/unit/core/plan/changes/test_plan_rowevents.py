@@ -60,7 +60,7 @@ def test_altered_remote_bridge_fdb_entry_is_deleted_and_recreated():
     assert repair_ops(put, FdbNeighEvent(gone=True)) == [put]
     for other in (
         ops.PutFdb(NEAR, FdbTarget(local=True)),
-        ops.PutFdb(FdbKey(VXLAN, REMOTE, "self"), FdbTarget(nhid=7)),
+        ops.PutFdb(FdbKey(VXLAN, REMOTE, "self"), FdbTarget(dst=bytes(4))),
         ops.PutNeigh(NEIGHBOUR, REMOTE),
     ):
         assert repair_ops(other, FdbNeighEvent()) == [other]

@@ -35,9 +35,9 @@ def networks(*numbers, bridge="mo", port="mv", **more):
 
 def test_state_union_and_subtraction_leave_the_firewall_rules_unchanged():
     kernel = networks(1, firewall="a")
-    set_operations.merge_into(kernel, networks(2, firewall="b", nexthops={7: None}))
-    assert kernel == networks(1, 2, firewall="a", nexthops={7: None})
-    set_operations.subtract_in_place(kernel, networks(1, 3, firewall="a", nexthops={7: None}))
+    set_operations.merge_into(kernel, networks(2, firewall="b"))
+    assert kernel == networks(1, 2, firewall="a")
+    set_operations.subtract_in_place(kernel, networks(1, 3, firewall="a"))
     assert kernel == networks(2, firewall="a")
 
 
@@ -50,8 +50,8 @@ def test_state_intersection_and_difference_compare_keys_and_keep_values(text, wi
 
 
 def test_firewall_tables_count_as_one_kernel_object():
-    some = (networks(1), networks(1, firewall="ab", nexthops={7: None}))
-    assert [*map(set_operations.count_objects, some)] == [8, 10]
+    some = (networks(1), networks(1, firewall="ab"))
+    assert [*map(set_operations.count_objects, some)] == [8, 9]
 
 
 def test_kernel_objects_of_a_network_are_selected_by_device_alias():
@@ -68,7 +68,6 @@ def test_kernel_objects_of_a_network_are_selected_by_device_alias():
         (networks(1), ops.RemakeLink(networks(1).links["mv1"], ""), replace(networks(1), fdb={})),
         (networks(1), ops.DelNeigh(NeighKey("mo1", IP)), replace(networks(1), neigh={})),
         (networks(1, firewall="a"), ops.SetFirewall(""), replace(networks(1), elements={})),
-        (KernelObjects(), ops.DelNexthop(7), KernelObjects()),
         (KernelObjects(), ops.PutAddr(Addr("mo1", IP, 24)), KernelObjects(addrs=networks(1).addrs)),
     ],
 )

@@ -74,26 +74,6 @@ def test_host_keeps_its_previous_address_when_routes_change(seeds):
     assert chosen(told, by_vpn, seeds=seeds, before="203.0.113.2") == "203.0.113.2"
 
 
-@pytest.mark.parametrize(
-    ("nic", "bind", "seeds", "found"),
-    [
-        ("", None, ["10.0.0.9", "10.0.0.1"], "10.0.0.2"),
-        ("", None, ["10.0.0.9"], "203.0.113.2"),  # gone since: nothing tells that the others are there
-        ("", None, ["203.0.113.1"], "203.0.113.2"),
-        ("", None, [], "203.0.113.2"),
-        ("eth0", None, ["10.0.0.1"], "203.0.113.2"),
-        ("", "eth0", ["10.0.0.1"], "203.0.113.2"),
-    ],
-)
-def test_public_address_stored_by_an_earlier_version_is_replaced_by_the_one_that_reaches_the_seeds(
-    nic, bind, seeds, found
-):
-    told = {"before": "203.0.113.2", "nic": nic, "bind": bind, "here": bind or nic}
-    assert (
-        chosen([PUBLIC, PRIVATE], TWO_CARDS, seeds=seeds, peers=["10.0.0.1", "203.0.113.1"], **told) == found
-    )
-
-
 def test_host_waits_if_its_nic_has_lost_its_address():
     """Its lease is renewed, or its switch starts: the default route of another card leads elsewhere."""
     for waited in (False, True):

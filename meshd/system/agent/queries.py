@@ -1,4 +1,4 @@
-"""Sends queries (agent/query.py) to one host or to many, and answers those of other hosts.
+"""Sends queries (query.py) to one host or to many, and answers those of other hosts.
 
 Only a few queries, such as those of `token revoke` and `endpoint drain`, change anything. Queries use the
 encrypted streams between members, so any user who may read one host's API can read every host's.

@@ -8,10 +8,9 @@ import trio
 
 from meshd import messages, startup
 from meshd.errors import NotFound, Unavailable
-from meshd.features.hosts import queries
 from meshd.messages import QUERY_MAX_BYTES, Reply
 from meshd.model import Address
-from meshd.system.agent import streams
+from meshd.system.agent import queries, streams
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.locks import QUERY_STREAMS
 from meshd.system.agent.query import Query

@@ -1,4 +1,4 @@
-"""The alarm and the refusals while a member is older than the minimum version."""
+"""The alarm and the refusals while a member is too old to be a safe peer."""
 
 from ipaddress import ip_network
 
@@ -11,7 +11,7 @@ from meshd.errors import OldVersion
 from meshd.features.addresses import obtain, space
 from meshd.features.endpoints.detach import detach
 from meshd.model import Rank
-from meshd.system.agent import minimum_version
+from meshd.system.agent import unsafe_peers
 from tests.support.attaching import ask, made
 from tests.support.policy_site import PolicySite, file
 from tests.support.world import attach
@@ -40,24 +40,24 @@ def host2_runs(site, features, rank=Rank.ALIVE):
 
 
 @pytest.mark.parametrize("features", [(), RELEASE_1559])
-async def test_alarm_names_an_old_member_until_it_runs_the_minimum_version(site, features):
+async def test_alarm_names_an_old_member_until_it_is_a_safe_peer(site, features):
     host2_runs(site, features)
-    assert minimum_version.outdated_members_alarm(site.cluster).text.startswith(PROBLEM)
+    assert unsafe_peers.unsafe_members_alarm(site.cluster).text.startswith(PROBLEM)
     host2_runs(site, RELEASE_1807)
-    assert minimum_version.outdated_members_alarm(site.cluster) is None
+    assert unsafe_peers.unsafe_members_alarm(site.cluster) is None
 
 
 def test_this_version_advertises_every_capability_that_earlier_releases_check():
-    assert {*RELEASE_1807} <= {*SUPPORTED}
+    assert {*RELEASE_1807, "compose", "crashes", "direct"} <= {*SUPPORTED}
 
 
 async def test_failed_old_member_counts_until_it_is_forgotten(site):
     host2_runs(site, RELEASE_1559, Rank.FAILED)
-    alarm = minimum_version.outdated_members_alarm(site.cluster)
+    alarm = unsafe_peers.unsafe_members_alarm(site.cluster)
     assert "host2 (unreachable)" in alarm.summary
     assert "meshctl forget" in alarm.advice
     await site.ok("POST", "forget", {"host": "host2", "fenced": True})
-    assert minimum_version.outdated_members_alarm(site.cluster) is None
+    assert unsafe_peers.unsafe_members_alarm(site.cluster) is None
 
 
 @pytest.mark.parametrize(
