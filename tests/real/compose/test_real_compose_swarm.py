@@ -13,8 +13,9 @@ from tests.support import manual
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 BESIDE, PREPARE, SWITCH = "Run meshd beside the Swarm", "Prepare the project", "Switch over"
-(OTHER_PORT,) = re.findall(r"`(port = \d+)`", GUIDE[BESIDE])
-(OTHER_POOL,) = re.findall(r"`(v4 = .*?)`", GUIDE[BESIDE])
+OVERLAPS = manual.sections(manual.page("docs/internals/docker.md"))["Beside a Swarm"]
+(OTHER_PORT,) = re.findall(r"`(port = \d+)`", OVERLAPS)
+(OTHER_POOL,) = re.findall(r"`(v4 = .*?)`", OVERLAPS)
 (CONFIRMATION,) = re.findall(r"`(--copied \w+)`", GUIDE[PREPARE])
 DRY_RUN = next(step.line for step in manual.steps(GUIDE[PREPARE]) if "--dry-run" in step.line)
 PING = "docker run --rm --network {} nginx ping -c 1 -w 20 {}"

@@ -76,7 +76,7 @@ def roll_back_a_failed_migration_by_hand(shop: Shop) -> None:
 
 
 def update_meshd(shop: Shop) -> None:
-    shop.follow("Update meshd")
+    shop.follow("Upgrade or roll back")
     assert all(has_version(host, host, NEXT) for host in shop.hosts)
 
 

@@ -101,7 +101,7 @@ def do_routine_work(shop, prometheus):
         first.power_off()
         first.clear_network()
         first.boot()
-    shop.follow("Update meshd")
+    shop.follow("Upgrade or roll back")
     assert all(has_version(host, host, NEXT) for host in shop.hosts)
     prometheus.expect_silence("a reboot and an upgrade")
 

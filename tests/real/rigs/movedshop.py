@@ -15,7 +15,11 @@ from tests.real.rigs.booted import WRITABLE_CGROUPS, BootedHost, BootedLan
 from tests.real.rigs.customers import HTTP, HTTPS, Customers, Entrance
 from tests.support import manual
 
-GUIDE = manual.sections(manual.page("docs/start/compose.md"))
+GUIDE = (
+    manual.sections(manual.page("docs/start/install.md"))
+    | manual.sections(manual.page("docs/start/compose.md"))
+    | manual.sections(manual.page("docs/start/compose-data.md"))
+)
 ADDITIONS = manual.sections(manual.page("docs/start/compose-additions.md"))
 BY_HAND = manual.sections(manual.page("docs/start/compose-by-hand.md"))
 FOLDER = "/opt/shop"
