@@ -20,7 +20,13 @@ from tests.support import dockers, manual
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 PAGE = manual.sections(manual.page("docs/guides/sites.md"))
-HTTPS = PAGE["Put a Compose application behind HTTPS"]
+APPLICATION, SERVER, VISIT = re.split(
+    "On the server|Then turn on the feed", PAGE["Put a Compose application behind HTTPS"]
+)
+SHOP = manual.sections(manual.page("docs/start/compose-additions.md"))["HTTPS"]
+FOR_THE_SHOP = manual.example(SHOP, "traefik = true") + manual.example(SHOP, "MESHD_NETWORK")
+TRAEFIK = FOR_THE_SHOP.replace("host2#", "host1#").replace("shop_default", "blue").replace("shop.", "blog.")
+"""The commands to which the page refers, changed as it says."""
 IMAGES = {"nginx": ("host2", "host4"), "traefik:v3.7": ("host1",)}
 RECOVER_S = 180
 
@@ -88,7 +94,7 @@ def test_an_application_at_home_is_served_over_https_and_outlasts_outages(packag
         try:
             manual.follow(PAGE["Join the hosts"], homes.shell)
             server.sh(manual.steps(PAGE["Connect containers"])[0][1])
-            manual.follow(HTTPS, homes.shell)
+            manual.follow(f"{APPLICATION}{SERVER}```console\n{TRAEFIK}```\n{VISIT}", homes.shell)
             homes.work()
 
             server.power_off()
@@ -97,7 +103,7 @@ def test_an_application_at_home_is_served_over_https_and_outlasts_outages(packag
             wait_ready(server)
             homes.work()
 
-            manual.follow(HTTPS.partition("On the server")[0].replace("host2", "host4"), homes.shell)
+            manual.follow(APPLICATION.replace("host2", "host4"), homes.shell)
             wait_for("both replicas", lambda: " 2/2" in server.sh("meshctl service ls"), RECOVER_S)
             wires.ip("-n", SITES[0].namespace(lan.id), "link", "set", "wan", "down")
             wait_for("one replica", lambda: " 2/2" not in server.sh("meshctl service ls"), RECOVER_S)
