@@ -17,8 +17,9 @@ CHECK = "network manager"
 DHCPCD_FILE, CONNMAN_FILE = "etc/dhcpcd.conf", "etc/connman/main.conf"
 CONNMAN_KEY, CONNMAN_DEFAULT = "NetworkInterfaceBlacklist", "vmnet,vboxnet,virbr,ifb,ve-,vb-"
 
-_EXAMPLES = (names.RESOLVED, names.RESOLVED_PEER, *(f"{prefix}0123abcd" for prefix in names.PREFIXES))
-_PATTERN = "m[dhopsuvw]????????*"
+_PREFIXES = (*names.PREFIXES, names.GUEST)
+_EXAMPLES = (names.RESOLVED, names.RESOLVED_PEER, *(f"{prefix}0123abcd" for prefix in _PREFIXES))
+_PATTERN = "m[dghopsuvw]????????*"
 _PROBLEM = "runs DHCP on meshd's devices, which can break names and change the host's routes"
 
 
