@@ -1,4 +1,4 @@
-"""How a cluster recovers when its switch returns: figures of docs/operation/sizing.md. Asserts nothing.
+"""How a cluster recovers when its switch returns: figures of docs/internals/scale.md. Asserts nothing.
 
     python tests/bench/bench_healing.py [measured|simulated]... [--hosts N]
 

@@ -1,4 +1,4 @@
-"""How soon each side of a partition notices it: figures of docs/operation/sizing.md. Asserts nothing.
+"""How soon each side of a partition notices it: figures of docs/internals/scale.md. Asserts nothing.
 
     python tests/bench/bench_partition.py [measured|simulated]...
 
