@@ -2,9 +2,39 @@
 
     python tests/bench/bench_apps.py [--rounds 51] [--loads keepalive short redis large]
 
-Prints the Markdown tables of docs/reference/performance.md, which also explains the method. Progress goes to
-stderr. Fails if a request fails, or if a host with acceleration does not accelerate open connections.
+Prints Markdown tables, whose ratios are in docs/reference/performance.md. Each figure is the median of the
+rounds. The microseconds are the peer's median, multiplied by the ratio. They follow the machine's speed, so
+compare them only within one column and br_netfilter setting. Progress goes to stderr.
+
+Fails if a request fails, if more than one in 1,000 meets a TCP timeout, or if a host with acceleration does
+not accelerate open connections.
 With ``tracking = "isolated"`` ("less tracking"), it must also accelerate short ones.
+
+The loads:
+
+* keepalive: wrk fetches a file of 600 bytes from nginx over 16 connections.
+* short: the same, with a new connection for each request.
+* redis: redis-benchmark gets a missing key over 16 connections.
+* large: wrk fetches a file of 256 KiB over 2 connections.
+
+The networks, each on two hosts of its own:
+
+* Swarm: an overlay of Docker 20.10, beside Docker's firewall rules.
+* meshd: an overlay for Docker 20.10, with running daemons and no policy, beside Docker's rules.
+* flannel: a hand-made copy of its VXLAN devices, routes and rules, beside a hand-made subset of kube-proxy's
+  iptables mode.
+
+No network encrypts, and all have an MTU of 1450. All containers have the NAT rules of Docker's resolver,
+which make the kernel track connections there too. br_netfilter is set alike on all hosts and in Swarm's own
+namespaces. It is off in the bridge that stands for the LAN's switch.
+
+A service has one backend, on the other host. The caller's host translates and routes every packet of such a
+call, so that each passes 13 to 16 base chains there. Swarm's services are not measured, because they need
+IPVS, which the measuring machine's kernel lacks.
+
+Client and server share one core, and the networks take turns of about 25 ms in random order. A veth delivers
+a packet in the sender's CPU time, so that time includes both hosts. It leaves out kernel threads, dockerd and
+meshd's daemons, each of which uses under 1 % of a core.
 """
 
 import argparse

@@ -12,6 +12,8 @@ Each kind gets a new cluster of two hosts. host1 creates and removes the objects
 The store's history of replaced records has a fixed limit, so it is filled before the measurement.
 
 The kinds ``client`` and ``host`` use one host in memory, and give the growth of the Python heap instead.
+
+The manual gives the figure of the host on which it is larger.
 """
 
 import argparse

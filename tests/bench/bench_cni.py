@@ -6,6 +6,9 @@ in one run. The reference plugins have a host of their own, without meshd's rule
 Printed: each way in milliseconds, then that many ADDs (and DELs) started at once, until the last is done, then ratios of
 medians to the reference doing the same. Reference DEL includes the kernel's removal of the link; ours goes on
 behind the answer, so a pause between the steps keeps it out of the next one's time.
+
+Without masquerading, meshd's network is --internal. meshd then still writes its firewall's set elements and
+syncs its journal, whereas the reference plugins change no firewall.
 """
 
 import argparse

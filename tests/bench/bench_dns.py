@@ -6,6 +6,10 @@ Both servers answer 1,000 names from memory, and relay other names with their ca
 CPU second of the server, because the client runs on the same cores. Full load favours meshd, which then handles
 queries in batches, so both servers are also measured at the same light load. Only meshd's queries pass through
 NAT, because the redirect is part of its cost.
+
+Open queries from one client port share a socket and a conntrack lookup. With 200 ports, as with most
+resolvers, nearly every query needs its own. The lab has three hosts, and the manual has the medians of five
+runs.
 """
 
 import re

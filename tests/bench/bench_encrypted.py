@@ -4,6 +4,9 @@
 
 Both take turns in short rounds. On a busy machine only what is measured by processor time means anything: that of iperf3 and of
 wireguard-go, to which the kernel's share of the work is charged. Prints; asserts nothing.
+
+Each side is one TCP stream, and both pass meshd's firewall on the hosts, which have br_netfilter on. The
+manual has the medians of 15 rounds.
 """
 
 import argparse

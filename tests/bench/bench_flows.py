@@ -4,6 +4,9 @@
 
 Each container calls one on the next host, half of the time through a service. For comparison, `nft` lists the same sets on all hosts at once.
 A daemon's delay is the time that it takes to answer GET /v1/version, in the event loop that also runs the gossip.
+
+The two commands do different work: `nft` prints every connection, whereas `flows` prints only their totals.
+The manual has the medians of seven runs.
 """
 
 import argparse

@@ -3,6 +3,8 @@
     python tests/bench/bench_guard.py
 
 Any other change to the packets' path since that release counts too.
+
+The figures are medians of 101 rounds.
 """
 
 import tempfile

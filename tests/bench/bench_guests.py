@@ -3,6 +3,8 @@
     python tests/bench/bench_guests.py
 
 A namespace behind a veth stands for each guest and its tap, so a hypervisor's own cost is left out.
+
+The hosts have br_netfilter on. The manual has the medians of 21 rounds.
 """
 
 import resource

@@ -4,6 +4,8 @@
 
 Real daemons are timed from the request until the last one has reported the event. The simulated cluster runs
 the shipped core in virtual time; 1,000 hosts take some minutes and 3 GB. 0 skips a part.
+
+The simulated latency is 0.5 ms. The manual has one run of each part.
 """
 
 import argparse

@@ -5,6 +5,10 @@ All hosts have br_netfilter on and kube-proxy's standing rules. A ratio is the
 peer's time divided by meshd's, so 0.91 means that meshd takes 1.1 times as long. Prints; asserts nothing.
 
     python tests/bench/bench_kubernetes.py [--rounds 31]
+
+The time is that of both hosts, with a minimal client and server, and each figure is the median of the rounds.
+Each base chain of meshd's firewall on the path costs up to 3 %. Up to 2 % more is specific to kernels without
+modules, where meshd's check for iptables-legacy rules creates an empty legacy table.
 """
 
 import argparse

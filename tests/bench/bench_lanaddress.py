@@ -2,6 +2,8 @@
 `apply` gives them to another service. A client with a warm neighbour cache connects all the time.
 
     bench_lanaddress.py [ROUNDS [HOSTS]]
+
+The client connects every 10 ms, and each host has a backend. The manual has ten rounds.
 """
 
 import random

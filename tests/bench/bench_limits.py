@@ -13,6 +13,10 @@
 ``readers``  16 who read ``endpoint ls``, then ``diff``, all the time at 10,000 endpoints: attaches meanwhile, memory
 
 ``--size`` stands for the part's number of endpoints, networks or containers.
+
+The manual has the medians of 9 runs of ``first``, and of 4 of ``leave``. A host's first attach to an overlay
+waits until the kernel has three entries for each remote endpoint, and the kernel accounts for more than half
+of that time.
 """
 
 import argparse

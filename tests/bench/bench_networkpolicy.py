@@ -6,6 +6,11 @@ measured. The time until a policy is in force is measured with packets between t
 instead gets 60 pods that share a list of 2,000 ipBlocks, and its daemon's memory is measured. Prints; asserts nothing.
 
     python tests/bench/bench_networkpolicy.py [--rounds 15] [--blocks]
+
+Each namespace has 100 pods and 20 policies, and the timed policy admits the pods of all namespaces. Its time
+counts from the request to the API server. With --blocks, the policy has ten ports, each change replaces all
+the blocks, and the daemon's memory includes the code that `doctor` loads. The manual has the medians of 7
+rounds, and of 15 with --blocks.
 """
 
 import argparse

@@ -4,6 +4,8 @@
 
 One host has a search domain, one container, and so many names on the container's network. Its daemon alternates
 between this checkout and a copy in which no container needs the list.
+
+The manual has the medians of five rounds, with nft 1.0.6.
 """
 
 import argparse

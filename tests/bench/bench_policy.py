@@ -3,6 +3,12 @@
     python tests/bench/bench_policy.py [packets] [tracking] [scale] [removal] [repair] [start] [--hosts 16] [--containers 1000]
 
 Prints each figure beside its target, and asserts only that the measured setup does what it claims.
+
+``tracking`` compares with hosts that lack the policy's tables, and ``packets`` with hosts that have no
+isolated endpoints. So the cost of isolation includes the step from the short rules that only track
+connections to the full ones. Both give the CPU time of a round trip between two hosts without the daemons'
+own time, as the median of 101 rounds. A short connection opens, makes one round trip and closes. The 10,000
+rules of ``scale`` select peers by name.
 """
 
 import argparse

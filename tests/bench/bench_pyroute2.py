@@ -3,6 +3,9 @@
     python tests/bench/bench_pyroute2.py
 
 Only encoding and decoding are timed. The one request that is sent reads the loopback interface.
+
+pyroute2 is a general library and converts addresses to and from text, whereas meshd handles only the
+attributes that it needs. The manual has the medians of 9 rounds.
 """
 
 import statistics

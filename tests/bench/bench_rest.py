@@ -7,6 +7,8 @@ Both run at the same time. Bytes and packets are what leaves a host, counted by 
 whatever goes over TCP. They are counted twice: without endpoints, and with one overlay endpoint on each host, so that
 the hosts probe their paths. A change is timed from the request until the last host has told of it as an event. A
 crash is timed from the moment at which a host's link goes down until both programs' logs on all other hosts report it.
+
+CPU time includes child processes. Each kind of change is timed 20 times, and a crash 7 times.
 """
 
 import argparse

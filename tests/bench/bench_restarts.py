@@ -1,6 +1,8 @@
 """Counts how often Docker's containers keep all their addresses when they start together. Prints; asserts nothing.
 
 MESHD_DOCKER=26 python tests/bench/bench_restarts.py [CONTAINERS [NETWORKS [ROUNDS]]] [--bridge]
+
+The manual's figures are from Docker's storage driver overlay2.
 """
 
 import argparse

@@ -8,6 +8,17 @@ python tests/bench/bench_services.py [packets] [scale] [published] [updates] [re
   updates    requests lost in a rolling update of 10 backends, and while all daemons restart
   reaction   time until no new connection on 16 hosts goes to a drained, sick or hung backend, or to a dead host
   endings    time until each host knows that a container has ended or a path is cut, and connections lost after that
+
+In ``published``, each figure is the median of five rounds. HAProxy has one thread and writes no log. It
+reaches its backend through a meshd overlay, so both sides pay for that network. The client, the backend and
+both hosts share the cores, so all their work counts on both sides. For the figure of the called host alone,
+that host gets a core of its own, which leaves out the extra work on the backend's host. With a single
+connection, HAProxy has to wake up for every message, which explains part of that result. The single DNAT rule
+masquerades. The largest cost of a published request is that the backend's host routes and tracks both
+directions, so that replies return through the called host.
+
+The manual has five rounds of ``endings``. That part does not count a connection that starts before the host
+has updated its kernel: it can still choose the lost backend, and its second SYN goes to another one.
 """
 
 import argparse

@@ -3,6 +3,15 @@
     python tests/bench/bench_sites.py [resume] [throughput] [direct] [idle] [quiet] [home] [renamed]
 
 Without an argument, all parts run, which takes about an hour. Prints; asserts nothing.
+
+``resume`` pings between containers after each fault, with all daemons running; the manual has five rounds.
+One router allows no direct path, so the homes use a relay. In ``throughput``, a relayed packet is encrypted
+or decrypted six times instead of twice. To measure that with the kernel's WireGuard:
+
+    python -m tests.platforms 6.1 python tests/bench/bench_sites.py throughput
+
+``idle`` and ``home`` count for ten minutes. ``idle`` reports a server and a host with a home of its own,
+while another home has two hosts.
 """
 
 import argparse

@@ -7,6 +7,9 @@ and then also with a service.
 With --against, the restarts alternate between this checkout and that commit.
 A start lasts from the launch until the daemon reports READY=1. Its CPU time includes the next three seconds, and
 child processes such as nft. Both include the few commands with which the lab sets up the daemon's sandbox.
+
+The manual has the medians of three runs for a start with one overlay endpoint, of 15 restarts with an
+isolation, and of 7 with 250 endpoints.
 """
 
 import argparse

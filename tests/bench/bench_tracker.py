@@ -4,6 +4,9 @@
 
 The entries belong to an isolated container. Each row has the time, the peak of the memory of the daemon and its nft processes,
 and the daemon's longest delay in answering GET /v1/version. A daemon copies and cleans up the sets when it starts.
+
+Beyond that memory, the daemon's unit is charged for the copy in /run/meshd, and for the entries that it
+restores. The manual has one run for each IP version.
 """
 
 import argparse
