@@ -3,8 +3,11 @@
 The source folder is the repository's root, so a relative link means the same in the site as in a checkout.
 """
 
+import json
 import re
+from pathlib import Path
 
+from docutils import nodes
 from pygments.lexers.shell import BashSessionLexer
 from sphinx.application import Sphinx
 
@@ -33,6 +36,26 @@ class HostSessionLexer(BashSessionLexer):
     _ps1rgx = re.compile(r"(\w*[#$] )(.*\n?)")
 
 
+def list_sections(app: Sphinx, page: str) -> list[tuple[str, str, str]]:
+    """Return the id, the heading and the text of each section of a page, without its subsections."""
+    found = []
+    for section in app.env.get_doctree(page).findall(nodes.section):
+        heading, *body = (each.astext() for each in section.children if not isinstance(each, nodes.section))
+        found.append((section["ids"][0], heading, " ".join(body)))
+    return found
+
+
+def add_sections_to_search(app: Sphinx, page: str, *_: object) -> None:
+    """Give the search page the text of all sections (scorer.js), because Sphinx's index has only pages."""
+    if page == "search":
+        sections = {each: list_sections(app, each) for each in sorted(app.env.found_docs)}
+        script = Path(app.outdir, "_static", "sections.js")
+        script.parent.mkdir(exist_ok=True)
+        script.write_text(f"var SECTIONS = {json.dumps(sections)};\n")
+        app.add_js_file(script.name)
+
+
 def setup(app: Sphinx) -> None:
-    """Register the lexer for ``console`` blocks."""
+    """Register the lexer for ``console`` blocks, and the search for sections."""
     app.add_lexer("console", HostSessionLexer)
+    app.connect("html-page-context", add_sections_to_search)
