@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from meshd.core.plan import elements, names, publish, tunnel
 from meshd.core.plan.changes.stale_flows import PORT_ADDRESSES, ROUTED, flow_changes_for_elements
 from meshd.core.plan.elements import build_element, unpack_key_fields
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_reserving
 from meshd.core.plan.objects import CONTAINER_DEVICE_KINDS, ContainerInterface, KernelObjects, Link
 from meshd.core.state.addresses.layout import AddressLayout, Prefix
 from meshd.core.state.addresses.singles import index_or_hash
@@ -191,8 +192,11 @@ def endpoint(found: RunningEndpoint, layout: AddressLayout, me: HostId, now_ms: 
         # Keep the first usable address of each IP family.
         ips = tuple({len(ip): ip for ip in reversed(usable)}.values())[::-1]
         apart = tuple(index_or_hash(layout, ip) for ip in ips)
+    # A container with NET_ADMIN can rename its interface, and must not gain the host's rights by that.
+    poses_as_host = not found.own and kind_reserving(found.ifname) is EndpointKind.HOST
+    ifname = "unknown" if poses_as_host else found.ifname
     return Endpoint(
-        found.network, me, placeholder_name(found.id), index, ips, found.mac, found.ifname,
+        found.network, me, placeholder_name(found.id), index, ips, found.mac, ifname,
         published=found.published, created_ms=now_ms, apart=apart, labels_pending=not found.own,
     )  # fmt: skip
 

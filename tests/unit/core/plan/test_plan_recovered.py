@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from meshd import config
 from meshd.core.plan import firewall_elements, names, recovered
 from meshd.core.plan.desired import desired_kernel_state
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.objects import (
     BridgePortFlags,
     ContainerInterface,
@@ -116,6 +117,13 @@ def test_records_recovered_from_the_kernel_match_the_originals_except_for_names(
     web, was = web_of(again), world.endpoints[id_of("web")]
     assert {*web.published} == {*was.published} - ({PORTS[1]} if len(web.ips[0]) == 16 else set())
     assert web == replace(was, name=f"adopted-{WEB[2:]}", published=web.published, labels_pending=True)
+
+
+def test_container_that_renamed_its_interface_is_not_adopted_as_the_host():
+    world = world_of()
+    ends = far_ends(world)
+    ends[WEB] = replace(ends[WEB], name=names.host(BLUE))
+    assert kind_of(web_of(recover(desired_kernel_state(world.view()), ends))) is EndpointKind.CONTAINER
 
 
 def test_network_allow_option_is_recovered_per_endpoint():
