@@ -51,6 +51,19 @@ def test_restarted_daemon_keeps_the_rules_for_inherited_lan_verdicts(site):
     assert listing(site) == before
 
 
+def test_another_versions_table_with_the_same_sets_keeps_their_elements(site):
+    site.host.run("sysctl", "-qw", f"net.ipv4.ip_default_ttl={MASQUERADED_TTL}")
+    site.isolate("c3")
+    site.allow("outside", "c3")
+    assert site.call(flow(HOST, 3)).completes(True)
+    site.tables = site.restarted()
+    site.tables.layout_id = "0" * 16
+    site.in_kernel = site.kernel.tables_of(site.tables)
+    site.write()
+    assert "m_seal_0000" in site.host.run("nft", "list", "chains").stdout
+    assert entries(site.host, "disguised4")
+
+
 def test_ruleset_that_was_saved_with_a_masqueraded_client_loads_again(site):
     site.host.run("sysctl", "-qw", f"net.ipv4.ip_default_ttl={MASQUERADED_TTL}")
     site.isolate("c3")
