@@ -1,11 +1,15 @@
 """Renaming a host and merging two clusters, as docs/operation/operate.md describes them."""
 
+from contextlib import closing
+
 import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from tests.lab.labtools import Attached, reinstall
+from tests.support.advice import ends, printed
+from tests.support.sockets import Server, answers
 
 pytestmark = pytest.mark.long
 
@@ -25,11 +29,13 @@ def attach(lab, host, network, name):
     return Attached(host, ns, host.json("attach", network, "--netns", f"/run/netns/{ns}", "--name", name))
 
 
+@pytest.mark.remedy("port-host-unknown")
 def test_renamed_host_keeps_its_identity_and_endpoints(lab):
     one, two = lab.hosts
     one.json("network", "create", "blue")
     web, db = attach(lab, one, "blue", "web"), attach(lab, two, "blue", "db")
     ids = {member["id"] for member in one.get("members")}
+    one.json("service", "create", "blue", "db", "--port=8000", "-p", "8080:8000@host2")
 
     two.stop()
     two.configure(host={"name": "storage"})
@@ -41,6 +47,12 @@ def test_renamed_host_keeps_its_identity_and_endpoints(lab):
     wait_for("host1 knows the new name", SETTLE_S, lambda: hosts_of_endpoints()["db"] == "storage")
     assert {member["id"] for member in one.get("members")} == ids
     wait_for("web reaches db", SETTLE_S, lambda: ping(web.ns, db.v4).received > 0)
+
+    printed(one, "port 8080:8000/tcp@host2 of service blue/db names a host that is not a member")
+    one.json("service", "update", "db", "--publish", "8080:8000@storage")
+    with closing(Server(db.ns, "db")):
+        wait_for("the port is open", SETTLE_S, lambda: answers(lab.lan, two.address, 8080))
+    ends(one, "not a member")
 
 
 def test_clusters_merge_through_an_export(lab, tmp_path):
