@@ -162,7 +162,7 @@ OVERLAPS = (
         "Swarm",
         ResourceKind.PORT,
         4789,
-        "Both work [side by side](../start/swarm.md#run-meshd-beside-the-swarm), but two overlays cannot share "
+        "Both work [side by side](../internals/docker.md#beside-a-swarm), but two overlays cannot share "
         "a VNI. Avoid `--vni`, or set another `[vxlan] port`",
     ),
     Overlap(

@@ -386,17 +386,17 @@ def test_the_advice_for_a_slow_daemon_shows_the_program_that_takes_its_cpu(site,
     all_is_well(site)
 
 
-@pytest.mark.parametrize("below_minimum", [True, False])
-def test_an_older_host_is_upgraded(site, below_minimum):
+@pytest.mark.parametrize("is_unsafe", [True, False])
+def test_an_older_host_is_upgraded(site, is_unsafe):
     two = site.lab.hosts[1]
-    with released_package(site.lab, *[] if below_minimum else ["HEAD"]) as package:
+    with released_package(site.lab, *[] if is_unsafe else ["HEAD"]) as package:
         init = package / "__init__.py"
         init.write_text(init.read_text().replace(__version__, "0.0.9"))
         two.stop()
         two.start(package)
         says = (
             "host2 runs a version .* upgrade meshd there"
-            if below_minimum
+            if is_unsafe
             else "0.0.9 elsewhere; upgrade the older hosts"
         )
         assert found(site.host, says)["check"] == "versions"

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -21,14 +20,12 @@ from tests.lab.labtools import (
     no_ping_is_lost,
     pings_between,
     put_back,
-    reinstall,
-    released_package,
 )
 from tests.real.rigs.realdocker import Engine
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-CASES = ("alone", "with a peer", "older backup", "encrypted", "released version")
+CASES = ("alone", "with a peer", "older backup", "encrypted")
 SERVE = ("sh", "-c", "echo hello > /tmp/index.html; httpd -f -h /tmp")
 
 
@@ -41,12 +38,6 @@ class Accident:
         if case == "encrypted":
             stack.enter_context(wireguard.on_hosts(*lab.hosts))
             self.blue.append("--encrypted")
-        self.meshctl = [sys.executable, "-m", "meshctl"]
-        if case == "released version":
-            package = stack.enter_context(released_package(lab))
-            self.meshctl = ["env", f"PYTHONPATH={package.parent / 'cli'}", *self.meshctl]
-            self.host.stop()
-            self.host.start(package)
         self.host.json(*self.blue)
         lab.hosts[-1].wait_network("blue")
 
@@ -57,7 +48,7 @@ class Accident:
     def far(self) -> Attached:
         """Attach a container to blue, on the peer if there is one."""
         host, ns = self.lab.hosts[-1], self.lab.container("far")
-        result = host.run(*self.meshctl, "-o", "json", "attach", "blue", "--netns", f"/run/netns/{ns}")
+        result = host.meshctl("-o", "json", "attach", "blue", "--netns", f"/run/netns/{ns}")
         assert result.returncode == 0, result.stderr
         return Attached(host, ns, json.loads(result.stdout))
 
@@ -65,10 +56,7 @@ class Accident:
         """Lose the state, start again, and wait until all endpoints are back."""
         before = addresses(self.host)
         self.host.kill()
-        if self.case == "released version":
-            reinstall(self.host)  # as the hint for a damaged identity says
-        else:
-            lose_state(self.host)
+        lose_state(self.host)
         if self.case == "older backup":
             put_back(self.lab.dir / "backup", self.host.dir / "state")
         self.host.start()

@@ -6,7 +6,6 @@ from typing import NamedTuple
 import msgspec
 
 from meshctl.client import Client
-from meshctl.errors import Failed
 from meshctl.listing import Record
 
 LIVE = ("running", "restarting", "paused")  # the states of a container that may write to its volumes
@@ -77,10 +76,6 @@ def query_hosts(
     query = {key: ",".join(names) or None for key, names in lists.items()}
     query["compare"] = "1" if compare else None
     found = client.for_all_hosts().get("compose", project, folders="\n".join(folders) or None, **query)
-    if "data" not in found:
-        raise Failed(
-            "this host's daemon is older than meshctl; nothing was changed", "systemctl restart meshd"
-        )
     for each in found["data"]:
         if each["gone"]:  # another machine may have taken the name
             each["host"] += " (removed)"

@@ -47,8 +47,8 @@ async def find_hidden_machines(tables: Tables, resolver: Resolver) -> list[Findi
         return [Finding(CHECK, OK, f"no clash in {checked} of {len(names) * len(domains)} names")]
     detail = (
         f"the cluster name {text_first(clashes, NAMED_MAX, str)}. Rename the container or service, and pass "
-        'its old name to the machine with `meshctl dns add NAME ADDRESS`. Or see "Search domains" in '
-        "docs/guides/names.md for how callers can reach both"
+        'its old name to the machine with `meshctl dns add NAME ADDRESS`. Or see "Hidden machines" in '
+        "docs/internals/dns.md for how callers can reach both"
     )
     return [Finding(CHECK, WARN, detail)]
 

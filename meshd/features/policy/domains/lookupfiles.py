@@ -1,6 +1,6 @@
 """Keeps the answers for domain rules across a restart of the daemon, in one file per endpoint.
 
-The files are in the run directory, which a reboot clears along with the containers. So they are not synced.
+The files are in the run directory, which a reboot clears along with the containers.
 """
 
 import contextlib
