@@ -259,7 +259,7 @@ def wait_for_resolv_conf() -> bytes:
     return b""
 
 
-def inode_of(process: bytes, name: bytes) -> tuple[int, int] | None:
+def inode_of(process: bytes, name: bytes) -> "tuple[int, int] | None":
     """Return the device and inode of a process's file in /proc; None if the process has ended."""
     try:
         found = posix.stat(b"/proc/" + process + b"/" + name)
