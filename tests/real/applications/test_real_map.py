@@ -193,6 +193,7 @@ def test_services_show_their_backends_and_those_that_are_out_come_first(
     told["records"]["services"] = [
         service("api", web2="ready", web3="draining"), service("shop", web0="ready", web1="unhealthy"), service("zoo")
     ]  # fmt: skip
+    told["now"]["status"]["services_down"] = ["blue/zoo"]
     show(window, tmp_path, told)
     tiles = window.ask("[...byId('service-tiles').children].map(each => [each.className, each.innerText])")
     assert [(level, text.split()[0]) for level, text in tiles] == [
