@@ -22,7 +22,7 @@ _FOREVER = b"\xff" * 4
 _NO_ADDRESS = bytes(4)
 _UDP_BYTES = 8
 _REPLY_MIN_BYTES = 300  # as in BOOTP, because some clients drop shorter replies
-_ROUTES_MAX = 27  # what one option holds beside the default route
+_ROUTES_MAX = 26  # what one option holds beside the routes through the gateway
 
 
 class Request(NamedTuple):
@@ -43,7 +43,7 @@ class Lease(NamedTuple):
     server: IPv4Address
     gateway: IPv4Address | None
     on_link: Sequence[IPv4Network]  # further prefixes that the guest reaches without the gateway
-    resolvers: Sequence[IPv4Address]
+    resolvers: Sequence[IPv4Address]  # meshd's name server first
     domain: str
     mtu: int
 
@@ -89,8 +89,9 @@ def reply(request: Request, lease: Lease) -> bytes | None:
     if kind != NAK:
         options |= _configuration(lease)
     assigned = own if is_leased else _NO_ADDRESS
+    present = request.address if request.type == INFORM else _NO_ADDRESS  # dhcpcd checks it
     head = _HEADER.pack(
-        _FROM_SERVER, request.transaction, request.flags, _NO_ADDRESS, assigned, request.mac, _COOKIE
+        _FROM_SERVER, request.transaction, request.flags, present, assigned, request.mac, _COOKIE
     )
     tail = b"".join(bytes([code, len(value)]) + value for code, value in options.items() if value)
     return (head + tail + bytes([_END])).ljust(_REPLY_MIN_BYTES, b"\0")
@@ -98,9 +99,11 @@ def reply(request: Request, lease: Lease) -> bytes | None:
 
 def _configuration(lease: Lease) -> dict[int, bytes]:
     gateway = lease.gateway.packed if lease.gateway else b""
-    routes = b"".join(_on_link_route(prefix) for prefix in lease.on_link[:_ROUTES_MAX])
-    if routes and gateway:  # a client that gets routes ignores the router option (RFC 3442)
-        routes += b"\0" + gateway
+    routes = b"".join(_route(prefix, _NO_ADDRESS) for prefix in lease.on_link[:_ROUTES_MAX])
+    if gateway:
+        # The name server needs a route of its own, because the guest may use another interface's default
+        # route. A client that gets routes ignores the router option (RFC 3442).
+        routes += _route(IPv4Network(lease.resolvers[0]), gateway) + _route(IPv4Network("0.0.0.0/0"), gateway)
     return {
         _NETMASK: lease.address.netmask.packed,
         _ROUTER: gateway,
@@ -111,6 +114,6 @@ def _configuration(lease: Lease) -> dict[int, bytes]:
     }
 
 
-def _on_link_route(prefix: IPv4Network) -> bytes:
+def _route(prefix: IPv4Network, gateway: bytes) -> bytes:
     significant = prefix.network_address.packed[: (prefix.prefixlen + 7) // 8]
-    return bytes([prefix.prefixlen]) + significant + _NO_ADDRESS
+    return bytes([prefix.prefixlen]) + significant + gateway

@@ -9,6 +9,9 @@ from meshd.features.guests import dhcp
 MAC, COOKIE = bytes.fromhex("525400000001"), bytes([99, 130, 83, 99])
 GATEWAY, OWN, OTHER = (IPv4Address(f"10.1.0.{number}") for number in (1, 2, 3))
 LEASE = dhcp.Lease(IPv4Interface(f"{OWN}/24"), GATEWAY, GATEWAY, [], [GATEWAY], "mesh.internal", 1450)
+THROUGH_GATEWAY = (
+    b"\x20" + GATEWAY.packed * 2 + b"\0" + GATEWAY.packed
+)  # the name server, and the default route
 
 
 def packet(options, present=bytes(4), header_words=5):
@@ -43,6 +46,7 @@ def test_offer_has_the_whole_configuration_and_never_expires():
     assert answer(request) == (OWN, {
         53: b"\2", 54: GATEWAY.packed, 61: b"client", 51: b"\xff" * 4, 1: b"\xff\xff\xff\0",
         3: GATEWAY.packed, 6: GATEWAY.packed, 15: b"mesh.internal", 26: b"\5\xaa",
+        121: THROUGH_GATEWAY,
     })  # fmt: skip
 
 
@@ -58,7 +62,9 @@ def test_request_is_granted_only_for_the_endpoints_address(renews, wanted, kind,
 
 
 def test_inform_gets_settings_but_no_lease():
-    address, options = answer(packet(option(53, b"\10"), OWN.packed))
+    inform = packet(option(53, b"\10"), OWN.packed)
+    assert dhcp.reply(dhcp.parse(inform), LEASE)[12:16] == OWN.packed
+    address, options = answer(inform)
     assert (int(address), 51 in options, options[26]) == (0, False, b"\5\xaa")
 
 
@@ -69,8 +75,8 @@ def test_other_messages_get_no_answer(kind):
 
 def test_routes_include_the_default_route_only_if_there_is_one():
     lease = LEASE._replace(on_link=[IPv4Network("10.2.16.0/20")] * 99)
-    on_link = (bytes([20, 10, 2, 16]) + bytes(4)) * 27
-    assert answer(packet(option(53, b"\1")), lease)[1][121] == on_link + b"\0" + GATEWAY.packed
+    on_link = (bytes([20, 10, 2, 16]) + bytes(4)) * 26
+    assert answer(packet(option(53, b"\1")), lease)[1][121] == on_link + THROUGH_GATEWAY
     _, options = answer(packet(option(53, b"\1")), lease._replace(gateway=None))
     assert (options[121], 3 in options) == (on_link, False)
 
