@@ -21,6 +21,7 @@ from meshd.model.endpoints import ClientRemoval as ClientRemoval
 from meshd.model.endpoints import ContainerRef as ContainerRef
 from meshd.model.endpoints import Endpoint as Endpoint
 from meshd.model.endpoints import FormerAddress as FormerAddress
+from meshd.model.endpoints import GuestAddress as GuestAddress
 from meshd.model.endpoints import Released as Released
 from meshd.model.endpoints import WaitingGuest as WaitingGuest
 from meshd.model.fields import ADDRESSES_KEPT as ADDRESSES_KEPT

@@ -127,6 +127,7 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     # which moves the interface into the container without meshd's help.
     netns_cookie: U64
     # The network namespace's path, as given in the attach request. For Docker, it has the prefix "docker:".
+    # A guest has "guest:MACHINE" instead, which all interfaces of one virtual machine share.
     netns_path: Annotated[str, msgspec.Meta(max_length=4096)]
     ifname: IfName
     # The names of the veth pair's two ends. ``host_if`` stays in the host's namespace, and the attaching
@@ -183,6 +184,16 @@ class WaitingGuest(Extensible, frozen=True, array_like=True, gc=False):
     # True if the guest is migrating to this host, and false if it has left and may have to come back.
     incoming: bool
     frames: U64 = 0  # how many frames the tap had passed to the host when the wait began
+    machine: Short = ""  # identifies the virtual machine, which may have other interfaces
+
+
+class GuestAddress(Extensible, frozen=True, array_like=True, gc=False):
+    """The virtual machine that had an address last, and gets it back on any host (guests/addresses.py)."""
+
+    network: Id16
+    # The record's id is derived from the first of these.
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(min_length=1, max_length=8)]
+    guest: Short  # its MAC and name, or "" if it has another address now
 
 
 class ClientRemoval(Extensible, frozen=True, array_like=True, gc=False):

@@ -11,6 +11,7 @@ from meshd.model.endpoints import (
     ClientRemoval,
     Endpoint,
     FormerAddress,
+    GuestAddress,
     Released,
     WaitingGuest,
 )
@@ -72,6 +73,7 @@ class Kind(enum.IntEnum):
     DATA_LOCATION = 17  # the host that has a Compose service's data. id: hash of project and service
     CRASHES = 18  # a host's crashed containers. id: host id
     APPLIED = 19  # the files for `apply` that have listed an object. id: hash of the object's key
+    GUEST_ADDRESS = 20  # the guest that had an address last. id: hash of network and address; never deleted
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
     ATTACHMENT = 34  # a local endpoint's network namespace and devices. id: endpoint id
@@ -177,6 +179,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.DATA_LOCATION: KindSpec(DataLocation, DataLocation, signed=True),
     Kind.CRASHES: KindSpec(Crashes),  # not signed: it only raises alarms
     Kind.APPLIED: KindSpec(AppliedObject, AppliedObject),  # not signed: it grants nothing
+    Kind.GUEST_ADDRESS: KindSpec(GuestAddress),  # not signed: the address's owner still has to grant it
     Kind.ADMISSION: KindSpec(Admission, signed=True, restorable=False),
     Kind.FORGOTTEN: KindSpec(Forgotten, signed=True, once_unsigned=True),
     Kind.RING_KEY: KindSpec(RingKeyFacts, signed=True, once_unsigned=True, restorable=False),

@@ -4,6 +4,7 @@ import itertools
 import json
 import subprocess
 from contextlib import closing
+from ipaddress import ip_network
 
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
@@ -17,7 +18,7 @@ class Guest:
     """A guest that answers on port 8000. A bridge in a second namespace connects it to the tap that is in use."""
 
     def __init__(self, lab, stack, mac=""):
-        number = next(_numbers)
+        number = self._number = next(_numbers)
         self.name = f"vm{number}"
         self.mac = mac or f"52:54:00:00:00:{number:02x}"
         self.ns, self._hypervisor = lab.container(self.name), lab.container(f"{self.name}h")
@@ -55,6 +56,9 @@ class Guest:
         """Leave a tap on its host without a hypervisor."""
         wires.ip("-n", self._hypervisor, "link", "set", tap, "down")
 
+    def open_tap(self, tap):
+        wires.ip("-n", self._hypervisor, "link", "set", tap, "up")
+
     def delete_tap(self, tap):
         subprocess.run(
             ["ip", "-n", self._hypervisor, "link", "delete", tap], capture_output=True, check=False
@@ -81,9 +85,12 @@ class Guest:
     def attach(self, host, network, tap, *flags):
         return host.json("attach", network, "--tap", tap, "--mac", self.mac, *flags)
 
-    def start(self, host, network, *flags, mtu=True):
-        """Attach a new tap, and configure IPv4 by DHCP and IPv6 statically. Return the guest."""
+    def start(self, host, network, *flags, mtu=True, ipv6=True):
+        """Attach a new tap, and configure IPv4 by DHCP and any IPv6 statically. Return the guest."""
         tap = self.new_tap(host)
+        subnets = [ip_network(each) for each in host.get("networks", network)["subnets"]]
+        if ipv6 and subnets[-1].version == 6:
+            flags += ("--ip", str(subnets[-1][0xBEEF_0000_0000 + self._number]))
         self.endpoint = self.attach(host, network, tap, "--name", self.name, *flags)
         self.resume(host, tap)
         lease = self.lease()
@@ -99,6 +106,18 @@ class Guest:
         ]
         wires.batch(self.ns, commands)
         return self
+
+    def stop(self, observer):
+        """End the hypervisor, and wait until a host has heard of that."""
+        self.delete_tap(self.tap)
+        wait_for("the endpoint's end", SETTLE_S, lambda: self.hosts_seen_by(observer) == [])
+
+    def restore(self, host):
+        """Resume on a host with the old configuration, and return the new endpoint."""
+        tap = self.new_tap(host)
+        endpoint = self.attach(host, self.endpoint["network"], tap, "--name", self.name, "--restored")
+        self.resume(host, tap)
+        return endpoint
 
     def lease(self):
         """Return what busybox's DHCP client gets, without applying it. The result is empty if no one answers."""
@@ -135,3 +154,9 @@ class Guest:
 
     def wait_on(self, host, seconds=SETTLE_S):
         wait_for(f"{self.name} on {host.name}", seconds, lambda: self.hosts_seen_by(host) == [host.name])
+
+    def wait_state(self, host, state):
+        def shown():
+            return [each["readiness"] for each in host.get("endpoints") if each["mac"] == self.mac]
+
+        wait_for(f"{self.name} is {state}", SETTLE_S, lambda: shown() == [state])

@@ -75,12 +75,13 @@ def answers(ns, ip, port):
     return isinstance(ask(ns, ip, port, seconds=1), tuple)
 
 
-def resolves(ns, server):
-    """Return whether a name server knows the name "web". Use this to poll."""
+def resolves(ns, server, name="web", kind=1):
+    """Return whether a name server has a record for a short name, by default of type A. Use this to poll."""
+    question = bytes([len(name)]) + name.encode() + bytes([0, 0, kind, 0, 1])
     with socket_in(ns, server, "udp") as sock:
         sock.settimeout(1)
         try:
-            sock.sendto(b"id\x01\x00\x00\x01" + bytes(6) + b"\x03web\x00\x00\x01\x00\x01", (server, 53))
+            sock.sendto(b"id\x01\x00\x00\x01" + bytes(6) + question, (server, 53))
             return any(sock.recv(512)[6:8])  # the number of answers
         except OSError:
             return False

@@ -30,6 +30,7 @@ from meshctl.table import abbreviate_names
 DEFAULT_NETWORK = "bridge"
 NETWORK_ID_MIN_CHARS = 4  # the shortest prefix of a network id that the daemon accepts
 ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
+ONLY_FOR_GUESTS = ("takeover", "restored", "machine")
 NOT_FOR_HOSTS = {
     "labels": ("--label", "services never select a host, and policy rules call all hosts `host`"),
     "mac": ("--mac", "meshd chooses the host's MAC"),
@@ -120,6 +121,18 @@ namespace_options = combine_options(
     is_flag=True,
     help="With --tap: the guest is migrating to this host. Move its endpoint here when it resumes.",
 )
+@click.option(
+    "--restored",
+    is_flag=True,
+    help="With --tap: the guest resumes from a saved state. Fail unless it can keep its address.",
+)
+@click.option(
+    "--machine",
+    type=WORD,
+    metavar="ID",
+    help="With --tap: interfaces with the same ID belong to one virtual machine, which resolves the names of "
+    "all their networks.  [default: the endpoint's name]",
+)
 @endpoint_options
 @click.pass_obj
 def attach(
@@ -135,15 +148,16 @@ def attach(
     command to change its name or aliases.
 
     With --tap, give the MAC of the guest's own interface with --mac. The guest gets its IPv4 address by DHCP,
-    and its endpoint ends when the tap is deleted.
+    and an IPv6 address only with --ip. Its endpoint ends when the tap is deleted.
     """
     tap = options["tap"]
     require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid, "--host": host, "--tap": tap})
     if tap is not None:
         _attach_guest(invocation, network, options)
         return
-    if options.pop("takeover"):
-        raise WrongUsage("--takeover can be used only with --tap", "meshctl attach --help")
+    for key in ONLY_FOR_GUESTS:
+        if options.pop(key):
+            raise WrongUsage(f"--{key} can be used only with --tap", "meshctl attach --help")
     if host:
         _attach_host(invocation, network, options)
         return

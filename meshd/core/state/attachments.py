@@ -74,6 +74,10 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         """Return whether any attachment has a host-side device with this name."""
         return ("device", name) in self._index
 
+    def with_device(self, name: str) -> Set[EndpointId]:
+        """Return the endpoint, if any, whose host-side device has this name."""
+        return self._lookup_by_secondary_key(("device", name))
+
     def _index_keys(self, value: Attachment) -> list[Hashable]:
         place = namespace_and_ifname(value.netns_cookie, value.ifname, value.owner)
         labels: list[Hashable] = [(value.boot_id, place), ("device", value.host_if)]

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Set
 from typing import Literal, NamedTuple
 
 from meshd.core.state import checkresults
+from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.checkresults import HealthCheckResult
 from meshd.core.state.compose import DataLocations
 from meshd.core.state.families import ip_version_of
@@ -33,7 +34,7 @@ class InterfaceState(enum.StrEnum):
     """The values of ``Endpoint.link``: the condition of the container's interface."""
 
     FINE = ""  # the interface is up, or the container runtime is still setting it up
-    DOWN = "down"
+    DOWN = "down"  # for a guest, no hypervisor has its tap open
     GONE = "gone"  # the interface was deleted, normally with the container's namespace
 
 
@@ -108,6 +109,7 @@ _UNCHECKED = Readiness("unhealthy", "its first health check has not finished")
 _SLOW = Readiness("unhealthy", "it answers the service's health check too slowly")
 _FAILING = Readiness("unhealthy", "it fails the service's health check")
 _DRAINED = Readiness("draining", "it was drained")
+_NO_GUEST = Readiness("unhealthy", "no virtual machine runs behind its tap")
 _HOST_FAILED = Readiness("failed", "its host has failed")
 _SILENT = Readiness("failed", "its host's daemon has stopped, and its container does not answer")
 _UNREACHABLE = Readiness("unreachable", "the data path between this host and its host is broken")
@@ -197,7 +199,9 @@ def _readiness_before_checks(endpoint: Endpoint) -> Readiness:
     """Return an endpoint's readiness, apart from the services' checks."""
     found = _DRAINED if endpoint.draining else _BY_HEALTH.get(endpoint.health, READY)
     # Losing its interface is the expected end of a draining endpoint.
-    return found if found.state == "draining" else _BY_LINK.get(endpoint.link, found)
+    if found.state == "draining" or not endpoint.link:
+        return found
+    return _NO_GUEST if endpoint.ifname == GUEST_IFNAME else _BY_LINK.get(endpoint.link, found)
 
 
 def _evaluate_backend(

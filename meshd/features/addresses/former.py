@@ -156,7 +156,7 @@ async def reserve_former_address(
     """
     holders = to.cluster.usage.of(to.network.id).holders
     for former in formers:
-        if former.index not in holders and _is_auto_assignable(to.layout, former.index):
+        if former.index not in holders and is_auto_assignable(to.layout, former.index):
             try:
                 return await allot(former.ips)
             except (BadRequest, Conflict, Unavailable) as error:
@@ -165,7 +165,7 @@ async def reserve_former_address(
     return None
 
 
-def _is_auto_assignable(layout: AddressLayout, index: int) -> bool:
+def is_auto_assignable(layout: AddressLayout, index: int) -> bool:
     """Return whether an index may be assigned to an endpoint that did not ask for it."""
     space = layout.index_space_containing(index)
     return space is not None and space.auto[0] <= index < space.auto[1]

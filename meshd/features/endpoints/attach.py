@@ -185,6 +185,9 @@ async def _reserve_resources(
     if reservation is not None:
         allocation = reservation.allocation
         has_fixed_address = reservation.named
+    elif checked.choose_addresses is not None:
+        allocation, has_fixed_address, address_warnings = await checked.choose_addresses(recipient, ips)
+        warnings += address_warnings
     elif not ips and (
         recovered := await former.reserve_former_address(recipient, checked.requester.formers, allocate)
     ):
@@ -261,6 +264,7 @@ def _build_records(
         apart=reserved.allocation.apart,
         labels=checked.labels,
         labels_pending=checked.labels_pending,
+        link=checked.link,
         pod_uid=checked.pod_uid,
     )
     peer_if = request.ifname if request.netns.cookie == HOST_NETNS else names.peer(id_)

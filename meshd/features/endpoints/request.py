@@ -11,9 +11,11 @@ import msgspec
 
 from meshd.core.plan.endpoint_kinds import EndpointKind, kind_reserving
 from meshd.core.plan.publish import PublishedPortRange
+from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.labels import Labels, from_mapping
 from meshd.core.state.networks import allowed
 from meshd.errors import BadRequest
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints import publish
 from meshd.model import Attachment, ContainerRef, Endpoint, EndpointId, FormerAddress, Item
 from meshd.model.endpoints import SearchDomains
@@ -91,6 +93,14 @@ class MovedEndpoint(NamedTuple):
     prepare_port: Callable[[str], Awaitable[None]]
 
 
+class ChosenAddresses(NamedTuple):
+    """The addresses that have been reserved for a new endpoint."""
+
+    allocation: Allocation
+    is_fixed: bool  # they were requested or remembered, and not just the next free ones
+    warnings: tuple[str, ...] = ()
+
+
 class CheckedRequest(NamedTuple):
     """A validated attach request, with details that only the daemon's internal callers supply."""
 
@@ -110,6 +120,11 @@ class CheckedRequest(NamedTuple):
     pod_uid: str = ""  # set for a Kubernetes pod
     pod_labels: tuple[str, ...] = ()  # the keys of the ``labels`` that were copied from that pod
     moved: MovedEndpoint | None = None  # set for a guest that has migrated, and already runs on this host
+    link: str = ""  # the endpoint's first ``Endpoint.link``
+    # Replaces the usual choice of addresses. Its second argument is the requested ones.
+    choose_addresses: Callable[[AddressRecipient, tuple[bytes, ...]], Awaitable[ChosenAddresses]] | None = (
+        None
+    )
 
 
 class AttachedEndpoint(NamedTuple):

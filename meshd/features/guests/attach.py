@@ -1,5 +1,6 @@
 """Creates the endpoint of a guest behind a tap."""
 
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -8,14 +9,16 @@ import trio
 from meshd.core.plan.endpoint_kinds import EndpointKind
 from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.networks.lan import LAN_DRIVERS
-from meshd.errors import BadRequest, InUse, NotFound
+from meshd.core.state.readiness import InterfaceState
+from meshd.errors import BadRequest, Conflict, InUse, NotFound
 from meshd.features.endpoints import request
 from meshd.features.endpoints.attach import OTHER_MAC, attach
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest, RequestingContainer
-from meshd.features.guests.keeper import GuestKeeper, guest_identity
+from meshd.features.guests.addresses import guest_identity
+from meshd.features.guests.keeper import MACHINE_PREFIX, GuestKeeper
 from meshd.features.networks import networks
 from meshd.model import UNKNOWN_NETNS, Item
 from meshd.system.kernel.devices.taps import Tap
@@ -27,7 +30,8 @@ class GuestRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of POST /v1/guests. ``mac`` is that of the guest's own interface.
 
     With ``takeover``, the guest is migrating to this host. It then keeps its addresses, and all settings that
-    the request omits.
+    the request omits. With ``restored``, it resumes from a saved state, and is refused unless it can keep its
+    address. The interfaces of one virtual machine share their ``machine``, which defaults to their ``name``.
     """
 
     network: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
@@ -40,6 +44,8 @@ class GuestRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     allow: Annotated[tuple[request.Text, ...], msgspec.Meta(max_length=16)] = ()
     labels: dict[str, str] = {}
     takeover: bool = False
+    restored: bool = False
+    machine: request.EndpointName | None = None
 
 
 async def check_request(body: GuestRequest, network: Item) -> CheckedRequest:
@@ -50,27 +56,46 @@ async def check_request(body: GuestRequest, network: Item) -> CheckedRequest:
             f"a guest cannot join network {facts.name}, which has the driver {facts.driver}",
             "to put a guest directly on the LAN, use the hypervisor's macvtap, or `meshctl bridge create`",
         )
-    shared = {key: getattr(body, key) for key in body.__struct_fields__ if key not in ("tap", "takeover")}
-    netns = request.Netns(UNKNOWN_NETNS)
+    own = ("tap", "takeover", "restored", "machine")
+    shared = {key: getattr(body, key) for key in body.__struct_fields__ if key not in own}
+    netns = request.Netns(UNKNOWN_NETNS, path=MACHINE_PREFIX + body.machine if body.machine else "")
     return await request.check(
         request.AttachRequest(netns=netns, ifname=GUEST_IFNAME, **shared), EndpointKind.GUEST
     )
 
 
 async def attach_guest(
-    ctx: EndpointContext, keeper: GuestKeeper, tap: Tap, network: Item, checked: CheckedRequest
+    ctx: EndpointContext,
+    keeper: GuestKeeper,
+    tap: Tap,
+    network: Item,
+    checked: CheckedRequest,
+    *,
+    restored: bool = False,
 ) -> AttachedEndpoint:
     """Give a closed tap an endpoint, or return the one that it has. Raises as ``attach`` does."""
-    identity = guest_identity(checked.mac or b"", checked.request.name or "")
-    formers = ctx.former_addresses.of(network.id, identity, GUEST_IFNAME)
-    checked = checked._replace(owner=tap.owner, requester=RequestingContainer(identity, formers))
+    cluster = ctx.cluster
+    wanted = checked.request
+    identity = guest_identity(checked.mac or b"", wanted.name or "")
+    activity = await cluster.reconciler.in_kernel_thread(cluster.kernel.taps.activity, tap)
+    path = wanted.netns.path or MACHINE_PREFIX + (wanted.name or (checked.mac or b"").hex())
+    checked = checked._replace(
+        request=msgspec.structs.replace(wanted, netns=request.Netns(UNKNOWN_NETNS, path=path)),
+        owner=tap.owner,
+        requester=RequestingContainer(identity),
+        link=(InterfaceState.FINE if activity and activity.is_open else InterfaceState.DOWN).value,
+        choose_addresses=partial(keeper.addresses.choose, identity, restored=restored),
+    )
     try:
         found = await reclaim_and_retry(ctx, lambda: attach(ctx, checked))
     except InUse as error:
         error.hint = error.hint.replace(OTHER_MAC, SAME_MAC)
         raise
+    if wanted.netns.path not in ("", found.attachment.netns_path):
+        machine = found.attachment.netns_path.removeprefix(MACHINE_PREFIX)
+        raise Conflict(f"this tap is already attached, as part of machine {machine}", "detach it first")
     try:
-        await keeper.sync()
+        await keeper.sync([found.id])
         if found.id not in keeper.taps:
             raise keeper.errors.get(found.id) or NotFound(f"tap {tap.name} was deleted during the attach")
     except BaseException:

@@ -6,6 +6,7 @@ from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.guests.keeper import GuestKeeper
 from meshd.features.guests.migration import Migrations
+from meshd.features.guests.monitor import GuestMonitor
 from meshd.features.guests.responder import Responder
 from meshd.features.policy.enforce.handover import ConnectionHandover
 from meshd.system.agent.hooks import Hooks
@@ -25,5 +26,6 @@ class GuestContext:
     def hooks(self) -> Iterator[Hooks]:
         """Keep the guests connected, answer their DHCP requests, and follow their migrations."""
         yield from self.keeper.hooks()
+        yield from GuestMonitor(self.endpoint_ctx.cluster, self.keeper).hooks()
         yield from Responder(self.endpoint_ctx.cluster, self.keeper, self.resolver).hooks()
         yield from self.migrations.hooks()

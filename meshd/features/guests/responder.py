@@ -64,7 +64,7 @@ class Responder:
         port = ""
         with suppress(OSError):
             port = socket.if_indextoname(logged.in_ifindex)
-        id_ = next((each for each in self._keeper.taps if names.veth(each) == port), b"")
+        id_ = self._keeper.guest_with_device(port) or b""
         endpoint = cluster.endpoints.get(id_)
         if endpoint is None or (network := cluster.networks.get(endpoint.network)) is None:
             return
@@ -104,12 +104,12 @@ class Responder:
         # meshd's name server is first, because it is the same on every host. The host's resolvers answer
         # while the daemon is down.
         resolvers = [names.NAME_SERVERS[0], *(self._resolver.active_host_resolvers if is_routed else ())]
-        routes = interface.on_link_routes(network, endpoint)
+        on_link = (each.dst for each in interface.on_link_routes(network, endpoint) if ":" not in each.dst)
         return dhcp.Lease(
             IPv4Interface((ips[0], subnet.prefixlen)),
             server=gateway,
             gateway=gateway if is_routed else None,
-            on_link=[IPv4Network(route.dst) for route in routes if ":" not in route.dst],
+            on_link=sorted(map(IPv4Network, on_link), reverse=True),  # the name server first
             resolvers=[IPv4Address(each) for each in resolvers if ":" not in each][:RESOLVERS_MAX],
             domain=DOMAIN,
             mtu=mtu,

@@ -47,11 +47,12 @@ async def _attach_guest(
     network = networks.find_by_name_or_id(cluster, body.network)
     checked = await check_request(body, network)
     in_kernel_thread = cluster.reconciler.in_kernel_thread
-    tap = await in_kernel_thread(cluster.kernel.taps.find, body.tap)
+    tap = await in_kernel_thread(cluster.kernel.taps.find, body.tap, checked.mac)
     async with ctx.keeper.tap_lock(tap.ifindex):
         # Otherwise another guest on this tap could take over the endpoint that the tap was waiting for.
         await ctx.migrations.cancel(tap.ifindex)
-        await ctx.keeper.sync()  # a guest that has just restarted may still have its last tap's endpoint
+        # A guest that has just restarted may still have its last tap's endpoint.
+        await ctx.keeper.sync(ctx.keeper.index.with_mac(network.id, checked.mac or b""))
         attached = ctx.keeper.attached_at(tap.ifindex)
         if attached is None:
             await in_kernel_thread(cluster.kernel.taps.close, tap)
@@ -59,8 +60,9 @@ async def _attach_guest(
         if body.takeover and attached is None:
             id_ = await ctx.migrations.expect(tap, network, checked)
         else:
+            known = attached[1] if attached else tap
             found = await attach_guest(
-                ctx.endpoint_ctx, ctx.keeper, attached[1] if attached else tap, network, checked
+                ctx.endpoint_ctx, ctx.keeper, known, network, checked, restored=body.restored
             )
             id_ = found.id
             await in_kernel_thread(cluster.kernel.taps.set_up, tap)
@@ -83,7 +85,6 @@ async def _detach_guest(part: LazyPart[GuestContext], call: RequestContext) -> G
     ctx = await part.get()
     cluster = ctx.endpoint_ctx.cluster
     name = call.path_value
-    await ctx.keeper.sync()
     index = await cluster.reconciler.in_kernel_thread(cluster.kernel.taps.index_of, name)
     async with ctx.keeper.tap_lock(index):
         attached = ctx.keeper.attached_at(index)

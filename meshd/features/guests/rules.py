@@ -6,6 +6,9 @@ through NFLOG, and another gives its replies the source port 67. Each guest has 
 Some guests ignore the MTU in their lease, and the bridge drops oversized frames without an ICMP error. So
 the MSS of guests' TCP connections is clamped, and other oversized packets are reported to the daemon. Only
 those of up to 1,500 bytes count, because a larger one may be a batch that the kernel has yet to segment.
+
+The frames that a guest sends from its own addresses are counted, because they show that it is configured
+correctly (monitor.py). Its tap has already dropped those from other addresses.
 """
 
 from meshd.core.plan import names
@@ -15,6 +18,7 @@ from meshd.core.plan.reserved_numbers import DHCP_REPLY
 from meshd.core.plan.rulesets import Ruleset
 
 DHCP, OVERSIZED = "dhcp", "oversized"  # the NFLOG prefixes
+HEARD = "heard"  # the set that counts the frames which each guest has sent from its own addresses
 USUAL_MTU = 1500
 
 # The second field is an IP header's length and the 16 bits after it, as in clamp.py.
@@ -28,6 +32,7 @@ _SETS = {
     "oversized6": _LENGTHS,
     "requests": _RATES,
     "reports": _RATES,
+    HEARD: SetSpec("bridge", ("ifname",), learned=True, timeout_s=600, counted=True),
 }
 
 # This runs before the policy and the main table, which would drop a DHCP request.
@@ -38,6 +43,9 @@ _BRIDGE = f"""\
 	}}
 
 	chain m_guest {{
+		ip saddr != 0.0.0.0 update @m_heard {{ iifname }}
+		arp saddr ip != 0.0.0.0 update @m_heard {{ iifname }}
+		ip6 saddr != :: ip6 saddr != fe80::/10 update @m_heard {{ iifname }}
 		tcp flags syn / syn,rst goto m_clamp
 		meta l4proto tcp accept
 		meta protocol ip udp sport 68 udp dport 67 goto m_dhcp
@@ -60,7 +68,7 @@ log prefix "{DHCP}" group GROUP queue-threshold 1
 		update @m_reports {{ iifname limit rate 1/minute burst 1 packets }} \
 log prefix "{OVERSIZED}" group GROUP queue-threshold 1
 	}}
-"""
+"""  # noqa: S608 (nft's "update", not SQL)
 
 # The reply has no checksum (taps.py), but the change of its port would leave a wrong one.
 _IP = f"""\

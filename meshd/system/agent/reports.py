@@ -58,6 +58,12 @@ class VethStateChanged(NamedTuple):
     ports: Set[str] | None  # None if any may have
 
 
+class TapCarrierChanged(NamedTuple):
+    """A device that may be a guest's tap has lost or gained its carrier."""
+
+    device: str
+
+
 class OrphanDevicesDeleted(NamedTuple):
     """The reconciler has deleted these containers' devices, because no endpoint record matched them."""
 

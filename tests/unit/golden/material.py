@@ -70,6 +70,7 @@ from meshd.model import (
     Forgotten,
     FormerAddress,
     Grant,
+    GuestAddress,
     HostFacts,
     Invitation,
     Isolation,
@@ -210,6 +211,7 @@ ITEMS: dict[str, Item] = {
     ),
     "data-location": Item(Kind.DATA_LOCATION, b"\x9d" * 16, Version(5, 1, A), DataLocation("shop", "db", B, "host2", b"\2" * 6, (RecordedMount("/data", "./db", "/opt/shop/db", 3, 4, True, "a", True),), "/opt/shop", b"p" * 96)),
     "applied": Item(Kind.APPLIED, b"\xa7" * 16, Version(0, 7, A), AppliedObject("shop", "service", "web", ("/srv/mesh.toml", ""), B)),
+    "guest-address": Item(Kind.GUEST_ADDRESS, b"\xa9" * 16, Version(5, 0, A), GuestAddress(NET, (V4,), "52:54:00:00:00:01 vm1")),
     "applied-removed": Item(Kind.APPLIED, b"\xa8" * 16, Version(0, 8, A), AppliedObject("", "dns", "nas", ()), dead=True),
     "data-location-removed": Item(Kind.DATA_LOCATION, b"\x9e" * 16, Version(6, 0, A), DataLocation("shop", "db", B, "host2", b"", ()), dead=True),
     "crashes": Item(Kind.CRASHES, A, Version(0, 9, A), Crashes((Crash("d" * 64, "db", "exit code 1", 5), Crash("a" * 64, "api", "exit code 2", 0, 20, True, "shop/api")), ("shop/web",))),
@@ -312,6 +314,10 @@ LOCAL_ITEMS: dict[str, Item] = {
     "waiting-guest": Item(
         Kind.WAITING_GUEST, B, Version(0, 0, A),
         WaitingGuest("boot", "vnet0", 7, NET, "vm1", ("db",), (V4,), bytes(range(6)), ("22:22/tcp",), ("role=db",), 9, ("forwarding",), True, 3),
+    ),
+    "waiting-guest-of-machine": Item(
+        Kind.WAITING_GUEST, A, Version(0, 0, A),
+        WaitingGuest("boot", "vnet1", 8, NET, "vm1", (), (V4,), bytes(range(6)), (), (), 9, (), False, 3, "machine"),
     ),
     "replaced": Item(Kind.REPLACED, B, Version(0, 0, A), Replaced(b"a record")),
     "local-client": Item(Kind.LOCAL_CLIENT, b"\x7c" * 16, Version(0, 1, A), Client(NET, A, "laptop", b"k" * 32, 17950, (V4,), ("role=admin",))),

@@ -11,11 +11,12 @@ import structlog
 import trio
 
 from meshd.core.plan import names
+from meshd.core.state.attachments import is_guest
 from meshd.core.state.readiness import InterfaceState
 from meshd.errors import MeshdError
 from meshd.features.endpoints import amend
 from meshd.features.services.trust import state_is_current
-from meshd.model import HOST_NETNS, EndpointId
+from meshd.model import HOST_NETNS, Attachment, EndpointId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reports import VethStateChanged
 
@@ -28,7 +29,7 @@ RETRY_S = 1.0
 
 
 class LinkWatch:
-    """Keeps ``Endpoint.link`` of this host's veth endpoints up to date."""
+    """Keeps ``Endpoint.link`` of this host's veth endpoints up to date, except that of guests."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -53,12 +54,9 @@ class LinkWatch:
     async def _record_link_states(self, due: set[str] | None) -> bool:
         """Read these devices, and record the changes. Return False if that must be retried."""
         cluster = self._cluster
-        ports = {
-            at.host_if: id_
-            for id_, at in cluster.attachments.items()
-            if due is None or at.host_if in due
-            if at.host_if.startswith(names.VETH) and at.netns_cookie != HOST_NETNS
-        }
+        local = cluster.attachments
+        ids = local.keys() if due is None else {id_ for port in due for id_ in local.with_device(port)}
+        ports = {local[id_].host_if: id_ for id_ in ids if _is_container_veth(local[id_])}
         if not ports:
             return True
         try:
@@ -96,3 +94,8 @@ class LinkWatch:
             if id_ in self._cluster.endpoints:
                 log.warning("interface state not recorded", error=error.what, seldom=True)
                 failed.append(id_)
+
+
+def _is_container_veth(attachment: Attachment) -> bool:
+    is_veth = attachment.host_if.startswith(names.VETH)
+    return is_veth and attachment.netns_cookie != HOST_NETNS and not is_guest(attachment)

@@ -68,7 +68,10 @@ class NetlinkEventListener:
 
     def _handle_netlink_event(self, event: KernelEvent, now: float) -> None:
         if event.what == "carrier":
-            self._report(reports.VethStateChanged({event.name}))
+            is_port = names.looks_like_meshd_device(event.name)
+            self._report(
+                reports.VethStateChanged({event.name}) if is_port else reports.TapCarrierChanged(event.name)
+            )
             return
         if event.what == "link" and event.name.startswith(names.VETH):
             self._report(reports.VethStateChanged({event.name}))

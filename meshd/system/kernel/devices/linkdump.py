@@ -54,6 +54,7 @@ QUIET = {6: 0}  # the IPv4 sysctl that stops a device from sending ICMP redirect
 # IFLA_BR_NF_CALL_IP6TABLES.
 NETFILTER_FLAGS = (36, 37)
 
+TAP_KINDS = ("tun", "veth")  # the devices behind which a guest can be
 OUR_KINDS = ("bridge", "vxlan", "veth", "macvlan", "ipvlan")
 
 _U16 = struct.Struct("=H")

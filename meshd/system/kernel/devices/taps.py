@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 from meshd.config import MTU_MIN_V6
 from meshd.core.plan import barrier, names
-from meshd.core.plan.barrier import GUESTS, FilterAttachPoint
+from meshd.core.plan.barrier import GUESTS, FilterAttachPoint, bpf_instruction, if_all
 from meshd.core.plan.kerneloptions import MIRRED
-from meshd.core.plan.reserved_numbers import CLOSED_TAP_PREFERENCE
+from meshd.core.plan.reserved_numbers import BARRIER_PREFERENCE, CLOSED_TAP_PREFERENCE
 from meshd.errors import BadRequest, KernelError, NotFound
-from meshd.model import EndpointId
+from meshd.model import EndpointId, text_mac
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump, linkwrite
 from meshd.system.kernel.firewall import tcfilters
@@ -32,6 +32,19 @@ _SO_NO_CHECK, _SO_BINDTOIFINDEX = 11, 62
 _RECEIVED = struct.Struct("=Q")  # the start of struct rtnl_link_stats64
 _MATCH_ALL = barrier.PASS
 _OWNER = "guest"
+
+# The second filter drops every frame, but the qdisc counts only those with which a guest tries to connect. So
+# LLDP, or a stray packet of a container inside the guest, does not look like a wrong address. A load beyond
+# the end of a frame would accept it, hence the test of the length.
+_LOAD_LENGTH, _IF_GREATER, _RETURN = 0x80, 0x25, 0x06
+_UNCOUNTED_DROP = bpf_instruction(_RETURN, tcfilters.TC_ACT_STOLEN)
+_DROP_ALL = b"".join([
+    bpf_instruction(_LOAD_LENGTH), bpf_instruction(_IF_GREATER, 13, true=1), _UNCOUNTED_DROP,
+    *if_all([(12, b"\x08\x06")], barrier.DROP),  # ARP
+    *if_all([(0, b"\xff" * 6), (12, b"\x08\x00")], barrier.DROP),  # an IPv4 broadcast, such as DHCP
+    *if_all([(0, b"\x33\x33"), (2, b"\xff")], barrier.DROP),  # a neighbour solicitation
+    _UNCOUNTED_DROP,
+])  # fmt: skip
 
 
 class Tap(NamedTuple):
@@ -61,19 +74,26 @@ class TapActivity(NamedTuple):
     frames: int  # the number of frames that the guest has sent
 
 
+class ConnectedTap(NamedTuple):
+    """A tap that is joined to its endpoint."""
+
+    tap: Tap  # under its present name
+    is_open: bool  # a hypervisor's process has the tap open
+
+
 class Taps:
     """Reads and changes taps. Methods block, and raise KernelError."""
 
     def __init__(self, link: Netlink) -> None:
         self._netlink = link
 
-    def find(self, name: str) -> Tap:
-        """Return the tap of this name. Raises NotFound, or BadRequest if a guest cannot be behind it."""
+    def find(self, name: str, mac: bytes | None) -> Tap:
+        """Return the tap of this name. Raises NotFound, or BadRequest if no guest with ``mac`` can use it."""
         seen = linkdump.read_device(self._netlink, name)
         if seen is None:
             raise NotFound(f"this host has no device {name}", f"create it: ip tuntap add {name} mode tap")
         hint = "name the tap of the guest's network interface"
-        if seen.kind not in ("tun", "veth") or seen.hardware != _ETHERNET:
+        if seen.kind not in linkdump.TAP_KINDS or seen.hardware != _ETHERNET:
             problem = "is not a tap"
         elif names.looks_like_meshd_device(name) or Tap.from_owner(seen.alias):
             problem = "is one of meshd's own devices"
@@ -82,6 +102,9 @@ class Taps:
             hint = f"take it out: ip link set {name} down nomaster"
         elif self._has_own_address(seen.ifindex):
             problem = "has an IP address, so the host itself uses it"
+        elif seen.mac == mac:
+            problem = f"has the MAC {text_mac(mac)} itself"
+            hint = "give --mac the MAC of the interface inside the guest, as set in the hypervisor"
         else:
             return Tap(seen.ifindex, seen.name)
         raise BadRequest(f"{name} {problem}; nothing was changed", hint)
@@ -107,10 +130,14 @@ class Taps:
         is_open = bool(linkdump.parse(answer).flags & linkdump.IFF_LOWER_UP)
         return TapActivity(is_open, _RECEIVED.unpack_from(found[_IFLA_STATS64])[0])
 
+    def refused_frames(self) -> dict[int, int]:
+        """Count, by ifindex, the taps' refused attempts to connect: ARP, DHCP and neighbour solicitations."""
+        return tcfilters.dropped_frames(self._netlink)
+
     def close(self, tap: Tap) -> None:
         """Make a tap drop all that its guest sends, and set it up. If that fails, set it down instead."""
         slot = _slot(tap.name)
-        drop = tcfilters.add_filter_request(slot, tap.ifindex, barrier.DROP, CLOSED_TAP_PREFERENCE)
+        drop = tcfilters.add_filter_request(slot, tap.ifindex, _DROP_ALL, CLOSED_TAP_PREFERENCE)
         error = failures.first_error(self._netlink.transact([tcfilters.pack_add_clsact(tap.ifindex), drop]))
         self._netlink.transact([
             tcfilters.delete_filter_request(slot, tap.ifindex),
@@ -129,10 +156,10 @@ class Taps:
         far = linkdump.read_device(self._netlink, names.guest(endpoint))
         return far and Tap.from_owner(far.alias)
 
-    def connect(self, endpoint: EndpointId, tap: Tap, admitted: bytes) -> Tap | None:
+    def connect(self, endpoint: EndpointId, tap: Tap, admitted: bytes) -> ConnectedTap | None:
         """Join a tap to an endpoint, or repair that. ``admitted`` is the program that matches its frames.
 
-        Returns the tap under its present name, or None if it or the endpoint's veth pair is gone.
+        Returns None if the tap or the endpoint's veth pair is gone.
         """
         seen = linkdump.read_device(self._netlink, "", tap.ifindex)
         port = linkdump.read_device(self._netlink, names.veth(endpoint))
@@ -140,11 +167,14 @@ class Taps:
         if seen is None or port is None or far is None:
             return None
         tap = tap._replace(name=seen.name)
-        wanted = {_slot(tap.name): admitted, _slot(far.name): _MATCH_ALL}
-        present = tcfilters.read(self._netlink, {tap.name: tap.ifindex, far.name: far.ifindex})
-        is_closed = tcfilters.read(self._netlink, {tap.name: tap.ifindex}, CLOSED_TAP_PREFERENCE)
-        if far.up and is_closed and wanted.items() <= present.items():
-            return tap
+        connected = ConnectedTap(tap, bool(seen.flags & linkdump.IFF_LOWER_UP))
+        drop = self._program(tap.ifindex, CLOSED_TAP_PREFERENCE)
+        present = (self._program(tap.ifindex), self._program(far.ifindex))
+        if far.up and drop and present == (admitted, _MATCH_ALL):
+            if drop != _DROP_ALL:  # that of 0.2.2314 counts every frame
+                slot = _slot(tap.name)
+                self._write(tcfilters.add_filter_request(slot, tap.ifindex, _DROP_ALL, CLOSED_TAP_PREFERENCE))
+            return connected
         self.close(tap)
         to_tap = tcfilters.redirect_action("egress", tap.ifindex)
         to_port = tcfilters.redirect_action("ingress", port.ifindex)
@@ -158,7 +188,10 @@ class Taps:
             linkwrite.pack_change_request(settings, far.ifindex),
         )
         self._write(linkwrite.pack_change_request(b"", far.ifindex, up=True))
-        return tap
+        return connected
+
+    def _program(self, index: int, preference: int = BARRIER_PREFERENCE) -> bytes | None:
+        return tcfilters.read_hook(self._netlink, index, "ingress", preference).get(GUESTS)
 
     def _write(self, *requests: bytes) -> None:
         if error := failures.first_error(self._netlink.transact(requests)):

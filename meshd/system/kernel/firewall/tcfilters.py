@@ -21,7 +21,7 @@ from meshd.system.kernel.netlink.netlink import Netlink
 
 RTM_NEWQDISC, RTM_DELQDISC, RTM_GETQDISC = 36, 37, 38
 RTM_NEWTFILTER, RTM_DELTFILTER, RTM_GETTFILTER = 44, 45, 46
-TCA_KIND, TCA_OPTIONS = 1, 2
+TCA_KIND, TCA_OPTIONS, TCA_STATS = 1, 2, 3
 TCA_BPF_OPS_LEN, TCA_BPF_OPS, TCA_BPF_FLAGS, TCA_BPF_FLAGS_GEN = 4, 5, 8, 9
 TCA_BPF_ACT, TCA_ACT_KIND, TCA_ACT_OPTIONS, TCA_MIRRED_PARMS = 1, 1, 2, 2
 TC_ACT_STOLEN = 4
@@ -32,6 +32,7 @@ TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
 _PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
 _REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
 _MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
+_DROPS = struct.Struct("=12xI")  # in struct tc_stats
 _GONE = (errno.ENOENT, errno.ENODEV)
 _UNKNOWN_KIND = (errno.ENOENT, errno.EOPNOTSUPP)
 
@@ -49,9 +50,22 @@ def deleted_filter_ifindex(kind: int, message: bytes) -> int:
 
 def qdiscs(link: Netlink) -> Iterator[tuple[int, int, str]]:
     """Yield the ifindex, parent and kind of each qdisc. Raises KernelError."""
-    chunks = link.dump(frames.pack_request(RTM_GETQDISC, frames.DUMP, TCMSG.pack(0, 0, 0, 0, 0)))
-    for (_, index, _, parent, _), attributes in frames.parse(chunks, RTM_NEWQDISC, TCMSG):
+    for (_, index, _, parent, _), attributes in _dump_qdiscs(link):
         yield index, parent, frames.parse_string(attributes.get(TCA_KIND))
+
+
+def dropped_frames(link: Netlink) -> dict[int, int]:
+    """Return how many frames the filters of each device have dropped, by ifindex. Raises KernelError."""
+    return {
+        index: _DROPS.unpack_from(attributes[TCA_STATS])[0]
+        for (_, index, _, parent, _), attributes in _dump_qdiscs(link)
+        if parent == TC_H_CLSACT
+    }
+
+
+def _dump_qdiscs(link: Netlink) -> Iterator[tuple[tuple[int, ...], dict[int, bytes]]]:
+    chunks = link.dump(frames.pack_request(RTM_GETQDISC, frames.DUMP, TCMSG.pack(0, 0, 0, 0, 0)))
+    return frames.parse(chunks, RTM_NEWQDISC, TCMSG)
 
 
 def read(
@@ -59,19 +73,30 @@ def read(
 ) -> dict[FilterAttachPoint, bytes]:
     """Return the programs of meshd's filters on ``devices``, which maps names to ifindexes.
 
-    Raises KernelError.
+    This lists all qdiscs of the host, so use ``read_hook`` for a single device. Raises KernelError.
     """
     with_clsact = {index for index, _, kind in qdiscs(link) if kind == "clsact"}
-    filters = {}
-    for name, index in devices.items():
-        for hook, parent in _PARENTS.items() if index in with_clsact else ():
-            which = TCMSG.pack(0, index, 0, parent, _pack_preference_and_protocol(preference))
-            asked = frames.pack_request(RTM_GETTFILTER, frames.DUMP, which)
-            for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, TCMSG):
-                program = frames.nested_attributes(found, TCA_OPTIONS).get(TCA_BPF_OPS)
-                if program and frames.parse_string(found.get(TCA_KIND)) == "bpf":
-                    filters[FilterAttachPoint(name, hook, head[2])] = program
-    return filters
+    return {
+        FilterAttachPoint(name, hook, handle): program
+        for name, index in devices.items()
+        if index in with_clsact
+        for hook in _PARENTS
+        for handle, program in read_hook(link, index, hook, preference).items()
+    }
+
+
+def read_hook(
+    link: Netlink, index: int, hook: Hook, preference: int = BARRIER_PREFERENCE
+) -> dict[int, bytes]:
+    """Return the programs of meshd's filters at one hook of a device, by handle. Raises KernelError."""
+    which = TCMSG.pack(0, index, 0, _PARENTS[hook], _pack_preference_and_protocol(preference))
+    asked = frames.pack_request(RTM_GETTFILTER, frames.DUMP, which)
+    programs = {}
+    for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, TCMSG):
+        program = frames.nested_attributes(found, TCA_OPTIONS).get(TCA_BPF_OPS)
+        if program and frames.parse_string(found.get(TCA_KIND)) == "bpf":
+            programs[head[2]] = program
+    return programs
 
 
 def has_foreign_filters(link: Netlink, index: int) -> bool:

@@ -356,7 +356,9 @@ class KernelEventStream:
             if names.looks_like_meshd_device(seen.name):
                 self._ours.add(seen.ifindex)
             toggled = before is not None and (before.flags ^ seen.flags) & linkdump.IFF_LOWER_UP
-            if toggled and seen.name.startswith(names.VETH) and seen.ifindex in self._ours:
+            is_port = seen.name.startswith(names.VETH) and seen.ifindex in self._ours
+            may_be_tap = seen.kind in linkdump.TAP_KINDS and seen.ifindex not in self._ours
+            if toggled and (is_port or may_be_tap):
                 # This is a separate event, so that it also arrives if meshd itself has set the port up.
                 self._queue.append(KernelEvent("carrier", seen.ifindex, seen.name))
             if before is not None and self._watched_link_fields(before) == self._watched_link_fields(seen):
