@@ -50,8 +50,8 @@ BLOCK_SHARE = 8
 HOLD_IDS_MAX = 16
 COOLDOWN_S = 120.0  # a released address is not reused for this long, unless no other is free
 BLOCK_ASK_TIMEOUT_S = 2.0
-# An address block that has been passed on this many times in a row is granted last, and a single address
-# first returns to an earlier owner. A network's first grant has depth 0, and each transfer adds 1.
+# An address block that has been passed on this many times in a row is granted last. A network's first grant
+# has depth 0, and each transfer adds 1, up to this limit.
 GRANT_DEPTH_MAX = 2
 # A host discards the tombstones of its endpoints (by raising its floor) once there are more than this many,
 # and more tombstones than live endpoints.

@@ -76,8 +76,8 @@ async def reserve_index(recipient: AddressRecipient, want: int | None = None) ->
 async def reserve_exact_index(recipient: AddressRecipient, space: IndexSpace, want: int) -> int:
     """Reserve the index ``want``, requesting it from the host that owns it if necessary.
 
-    If the index has been transferred too often, the current owner returns it to an earlier owner. This host
-    then asks that earlier owner.
+    An owner that runs 0.2.2314 or earlier may return the index to an earlier owner instead of granting it to
+    this host. This host then asks that earlier owner.
     """
     tried: set[HostId] = set()
     grants: list[Item] = []

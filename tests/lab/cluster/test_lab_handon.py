@@ -12,7 +12,7 @@ from meshctl.lab.host import Host, wait_for
 from tests.support.advice import NOTICED_S
 from tests.support.safety import promise
 
-MOVES = 6
+MOVES = 7  # the address ends on host1, and so is not among the blocks of host4, which a later test forgets
 
 
 _numbers = itertools.count(1)

@@ -79,18 +79,19 @@ def create_transfer_grants(
     exact: int | None = None,
     busy: Collection[int],
     live: int,
-    alive: Collection[HostId] = (),
 ) -> list[Item]:
     """Grant some of this host's addresses to the host ``to``.
 
     With ``exact``, the grant covers exactly ``[exact, exact + max(1, size))``. Otherwise it is a block from
     the range for automatic allocation. Its size is ``next_block_size``, but at most ``size`` (0: no limit)
     and half of this host's free addresses. Indices in ``busy``, which are in use or were just released, are
-    never granted. ``live`` is the number of live hosts, and ``alive`` holds those known to be alive.
+    never granted. ``live`` is the number of live hosts.
 
     Blocks inherited from a forgotten host, or already transferred GRANT_DEPTH_MAX times, are used only if
-    this host has no others. If ``exact`` asks for one address that has reached that limit, it is granted back
-    to a live earlier owner, and ``to`` must ask that owner next.
+    this host has no others.
+
+    The recipient is always ``to``. Any other host may be off although it counts as alive, and the addresses
+    would then be unusable until it returns.
 
     If an earlier grant to ``to`` is completely unused, the reply was presumably lost, so that grant is
     returned again.
@@ -98,7 +99,7 @@ def create_transfer_grants(
     Raises Unavailable, with nothing changed.
     """
     if exact is not None:
-        return [_grant_exact_range(book, space, me, to, exact, exact + max(1, size), busy, alive)]
+        return [_grant_exact_range(book, space, me, to, exact, exact + max(1, size), busy)]
     for grant in _resendable_grants(book, space, me, to):
         start = grant.start
         end = grant.start + grant.size
@@ -156,13 +157,8 @@ def _grant_exact_range(
     start: int,
     end: int,
     busy: Collection[int],
-    alive: Collection[HostId],
 ) -> Item:
-    """Create the grant of exactly ``[start, end)`` to the host ``to``.
-
-    A single address that has already been transferred GRANT_DEPTH_MAX times is granted back to a live earlier
-    owner instead, and ``to`` must ask that host for it.
-    """
+    """Create the grant of exactly ``[start, end)`` to the host ``to``."""
     what = space.text(start) if end - start == 1 else f"{space.text(start)} to {space.text(end - 1)}"
     for grant in _resendable_grants(book, space, me, to):
         if (grant.start, grant.start + grant.size) == (start, end):
@@ -170,10 +166,6 @@ def _grant_exact_range(
     leaf = next((b for b in book.owned(space.network, me) if b.start <= start and end <= b.end), None)
     if leaf is None:
         raise Unavailable(f"this host cannot transfer {what} of network {space.name}: it is not the owner")
-    chain = book.chain(leaf.grant)
-    if to not in chain and leaf.depth >= GRANT_DEPTH_MAX and end - start == 1:
-        upward = [host for host in reversed(chain[:GRANT_DEPTH_MAX]) if host in alive and host != me]
-        to = upward[0] if upward else to
     taken = min((index for index in busy if start <= index < end), default=None)
     if taken is not None:
         raise Unavailable(f"{space.text(taken)} of network {space.name} is in use or was just released")

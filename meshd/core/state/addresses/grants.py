@@ -20,6 +20,7 @@ from collections.abc import Container, Iterator, Set
 
 import msgspec
 
+from meshd.config import GRANT_DEPTH_MAX
 from meshd.core.state.addresses.spans import SPACE_END, SpanMap
 from meshd.core.state.networks import added_subnets
 from meshd.model import ID_BYTES, NO_PARENT, Grant, HostId, Item, Kind, NetworkId, Version
@@ -35,7 +36,7 @@ class Block(msgspec.Struct, frozen=True):
     start: int
     size: int
     grant: GrantId
-    depth: int  # how many transfers separate the block from the network's creator; 0 for the first grant
+    depth: int  # how many transfers separate the block from the network's creator, up to GRANT_DEPTH_MAX
 
     @property
     def end(self) -> int:
@@ -92,7 +93,7 @@ class _AddressSpace:
     def __init__(self) -> None:
         self.spans = SpanMap(NO_PARENT)
         self.by_owner: dict[HostId, list[GrantId]] = {}
-        # Maps each grant to the hosts that have owned its block so far, starting with the network's creator.
+        # Maps each grant to its block's first owners, starting with the network's creator, and its own owner.
         self.chain: dict[GrantId, tuple[HostId, ...]] = {}
         self.appointments: list[GrantId] = []  # grants that appoint successors, in order
         self.successors: tuple[HostId, ...] = ()  # the hosts appointed to inherit a forgotten host's blocks
@@ -148,8 +149,13 @@ class _AddressSpace:
 
 
 def _extend_owner_chain(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
-    """Return a block's list of owners with ``owner`` appended or, if already listed, cut after ``owner``."""
-    return (*chain[: chain.index(owner)], owner) if owner in chain else (*chain, owner)
+    """Return a block's list of owners with ``owner`` appended or, if already listed, cut after ``owner``.
+
+    Only the first GRANT_DEPTH_MAX earlier owners are kept, so that a grant needs the same memory however many
+    hosts an address has visited.
+    """
+    earlier = chain[: chain.index(owner)] if owner in chain else chain
+    return (*earlier[:GRANT_DEPTH_MAX], owner)
 
 
 class GrantBook:
@@ -297,13 +303,6 @@ class GrantBook:
         grant = self._grants[key]
         spans = self._address_space_of(grant.network).spans
         return all(of != QUARANTINE for _, _, of in spans.within(grant.start, grant.start + grant.size))
-
-    def chain(self, key: GrantId) -> tuple[HostId, ...]:
-        """Return the successive owners of a grant's block, starting with the network's creator.
-
-        Returns () if the grant is invalid, or if a grant that it derives from has not arrived.
-        """
-        return self._address_space_of(self._grants[key].network).chain[key] if self.held(key) else ()
 
     def successors(self, network: NetworkId) -> tuple[HostId, ...]:
         """Return a network's successors: those named in its first grant, then those appointed later."""

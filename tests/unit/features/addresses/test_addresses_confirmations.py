@@ -37,34 +37,16 @@ async def made(world, successors_down=()):
     return network, [world.named(successor) for successor in successors]
 
 
-async def test_an_address_moves_among_all_hosts_by_way_of_its_blocks_owner():
+async def test_moving_address_is_requested_only_from_its_present_owner():
     world = World(4)
     network, _ = await made(world)
     owner = next(host for host in world.hosts if host.grants.owner_of(network.id, 200) == host.me)
     others = [host for host in world.hosts if host is not owner]
-    for number, (here, to) in enumerate(pairwise([owner, *others * 4])):
-        found = await attach(to, ask(cookie=number + 1, ips=("10.1.0.200",)))
-        depth = to.grants.owner_and_block_at(network.id, 200)[1].depth
-        assert depth <= 2, (number, here.name, to.name)
-        await detach(to.features.endpoints.ctx, found.id)
-    asked = {of for host in world.hosts for of, index in host.asked if index == 200}
-    assert owner.me in asked
-
-
-async def test_an_owner_that_has_not_heard_that_it_got_an_address_back_is_told_by_who_asks():
-    world = World(6)
-    network, _ = await made(world)
-    owner = next(host for host in world.hosts if host.grants.owner_of(network.id, 200) == host.me)
-    others = [host for host in world.hosts if host is not owner]
-    most = 0
-    for cookie, to in enumerate(others * 4, 1):
+    for cookie, (here, to) in enumerate(pairwise([owner, *others * 4]), 1):
         to.asked.clear()
-        world.gossip = False
         found = await attach(to, ask(cookie=cookie, ips=("10.1.0.200",)))
-        most = max(most, len(to.asked))
+        assert to.asked == [(here.me, 200)]
         await detach(to.features.endpoints.ctx, found.id)
-        world.heal()
-    assert most > 1, "no address was ever given back"
 
 
 NET = b"N" * 16

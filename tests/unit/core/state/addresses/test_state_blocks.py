@@ -1,9 +1,12 @@
 """How space is dealt out at creation and handed on later."""
 
+from itertools import pairwise
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshd.config import GRANT_DEPTH_MAX
 from meshd.core.state.addresses.allocation import NeedBlock, choose_address_index
 from meshd.core.state.addresses.blocks import (
     create_root_grant,
@@ -200,44 +203,19 @@ def test_single_address_transfer_is_idempotent():
     assert create_transfer_grants(book, subnet, A, B, exact=77, busy={77}, live=3) == [item]
 
 
-def moved(book, me, to, alive):
-    """Hand one address on as often as it takes until ``to`` has it; return how many grants that took."""
-    for grants in range(1, 10):
-        (item,) = create_transfer_grants(book, space(), me, to, exact=77, busy=(), live=4, alive=alive)
-        again = create_transfer_grants(
-            book, space(), me, item.body.owner, exact=77, busy=(), live=4, alive=alive
-        )
+def test_each_of_thousands_of_moves_is_one_grant_to_the_host_that_asked():
+    items = [create_root_grant(NET, 4096, A, [])]
+    book = book_of(*items)
+    route = [A, *hosts(200) * 15]
+    for at, to in pairwise(route):
+        (item,) = create_transfer_grants(book, space(), at, to, exact=77, busy=(), live=200)
+        assert spans([item]) == [(to, 77, 1)]
         assert book.add(item)
-        assert again == [item]
-        me = item.body.owner
-        if me == to:
-            return grants
-    raise AssertionError("it never arrived")
-
-
-def test_grant_chain_stays_short_however_often_an_address_moves():
-    book = book_of(create_root_grant(NET, 4096, A, []))
-    book.add(grant_to_record(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
-    at, took = B, []
-    for to in [C, D, C, B, A, D, B, *([C, D] * 100)]:
-        took.append(moved(book, at, to, alive={A, B, C, D}))
-        at = to
-        owner, leaf = book.owner_and_block_at(NET, 77)
-        assert (owner, leaf.depth <= 2) == (to, True)
-        assert len(book.chain(leaf.grant)) == leaf.depth + 1
-    assert took[:4] == [1, 2, 2, 1], "by way of the block's owner, which takes it back first"
-
-
-def test_moving_address_returns_to_a_live_former_owner_or_extends_the_grant_chain():
-    book = book_of(create_root_grant(NET, 4096, A, []))
-    book.add(grant_to_record(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
-    moved(book, B, C, alive={A, B, C})
-    (back,) = create_transfer_grants(book, space(), C, D, exact=77, busy=(), live=3, alive={A, C, D})
-    assert back.body.owner == A
-    (on,) = create_transfer_grants(book, space(), C, D, exact=77, busy=(), live=2, alive={C, D})
-    assert on.body.owner == D
-    book.add(on)
-    assert book.owner_and_block_at(NET, 77)[1].depth == 3
+        items.append(item)
+    for each in (book, book_of(*reversed(items))):
+        owner, leaf = each.owner_and_block_at(NET, 77)
+        assert (owner, leaf.depth) == (route[-1], GRANT_DEPTH_MAX)
+        assert not each.quarantined(NET)
 
 
 def test_address_can_be_transferred_after_any_number_of_owners():

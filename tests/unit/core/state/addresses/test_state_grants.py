@@ -95,8 +95,7 @@ def test_address_ownership_is_independent_of_grant_arrival_order(grants, rng):
 def test_trimming_the_grant_cache_does_not_change_address_ownership(grants, rng):
     def answers(book):
         owned = [book.owned(NET, host) for host in (A, B, C, D)]
-        chains = [book.chain(grant_id(grant)) for grant in grants]
-        return [*book.blocks(NET)], book.quarantined(NET), owned, chains
+        return [*book.blocks(NET)], book.quarantined(NET), owned, book.uncontested_grants(NET)
 
     rng.shuffle(grants)
     kept, trimmed = GrantBook(), GrantBook()
@@ -275,14 +274,14 @@ def test_grant_record_is_identical_across_hosts_and_releases():
     assert grant_to_record(grant) == Item(Kind.GRANT, id_, Version(0, 0, bytes(16)), grant)
 
 
-def test_unknown_orphaned_or_invalid_grant_has_no_chain_of_owners():
+def test_unknown_orphaned_or_invalid_grant_is_not_in_force():
     to_b = child(GENESIS, 8, 8, B)
     early, unknown = child(to_b, 7, 2, C), child(to_b, 8, 4, C)
     waiting = child(unknown, 8, 1, D)
     book = book_of(GENESIS, to_b, early, waiting)
     assert book.invalid == {grant_id(early): "outside its parent"}
     for key in map(grant_id, (early, unknown, waiting)):
-        assert (book.chain(key), book.is_uncontested(key)) == ((), False)
+        assert (book.held(key), book.is_uncontested(key)) == (False, False)
 
 
 def test_overlapping_grants_conflict_but_adjacent_grants_do_not():

@@ -118,7 +118,6 @@ class Cluster(RuleBasedStateMachine):
                 exact=exact,
                 busy=giver.usage.of(NET).unavailable_indices(self.now),
                 live=len(HOSTS),
-                alive=[host for host in HOSTS if self.sides[host] == self.sides[owner]],
             )
         except Unavailable:
             return

@@ -54,10 +54,9 @@ class Successions(RuleBasedStateMachine):
     def give(self, rng, exact, answered):
         giver = rng.choice(self.hosts)
         for taker in self.reached(giver)[:1]:
-            live = {host.me for host in self.hosts}
             try:
                 items = create_transfer_grants(
-                    giver.book, SPACE, giver.me, taker.me, exact=exact, busy=(), live=2, alive=live
+                    giver.book, SPACE, giver.me, taker.me, exact=exact, busy=(), live=2
                 )
             except Unavailable:
                 return
