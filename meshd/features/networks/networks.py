@@ -265,14 +265,14 @@ async def settings_from_request(
     return network
 
 
-def record_and_initial_grants(tables: Tables, network_id: NetworkId, network: Network) -> list[Item]:
+def record_and_initial_grants(cluster: Cluster, network_id: NetworkId, network: Network) -> list[Item]:
     """Return the record of a new network, followed by the initial grants of its address space."""
-    item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, tables.me), network)
+    item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, cluster.me), network)
     if is_host_local(item):
         return [item]
     layout = AddressLayout.of(item)
-    hosts = eligible_block_owners(tables)
-    root = create_root_grant(network_id, layout.end, tables.me, hosts)
+    root = create_root_grant(network_id, layout.end, cluster.me, eligible_block_owners(cluster))
+    hosts = initial_block_recipients(cluster)
     return [
         item,
         root,
@@ -290,6 +290,16 @@ def eligible_block_owners(tables: Tables) -> list[HostId]:
     alive = [host for host in tables.alive() if host == tables.me or host not in tables.forgotten]
     sure = [host for host in alive if host == tables.me or tables.members[host].state != State.SUSPECT]
     return sure if len(sure) > 1 else alive
+
+
+def initial_block_recipients(cluster: Cluster) -> list[HostId]:
+    """Return the hosts that get a share of a new subnet without asking.
+
+    A host whose daemon has announced its stop still counts as alive, but may stay off. It requests a block
+    when it is back (addresses/space.py).
+    """
+    now = cluster.clock.now()
+    return [host for host in eligible_block_owners(cluster) if not cluster.members[host].restarting(now)]
 
 
 def generate_network_id(cluster: Cluster) -> NetworkId:

@@ -293,7 +293,7 @@ async def _add_subnets_as_creator(
     made = grant_to_record(root)
     taken_over = [grant_to_record(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
     shares = distribute_initial_blocks(
-        [made, *taken_over][-1], space, networks.eligible_block_owners(cluster)
+        [made, *taken_over][-1], space, networks.initial_block_recipients(cluster)
     )
     await cluster.writer.commit(
         [cluster.node.authority.countersign(made) if asked else made, *taken_over, *shares]
