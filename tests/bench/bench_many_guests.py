@@ -2,8 +2,7 @@
 
     python tests/bench/bench_many_guests.py
 
-Idle taps stand for the other guests. The one that migrates is a namespace behind a veth, so its silence leaves
-out a hypervisor's own pause.
+A veth pair stands for each guest's tap, so the silence leaves out a hypervisor's own pause.
 """
 
 import re
@@ -28,18 +27,18 @@ ROUNDS = 7
 SETTLE_S = 0.3  # the work that an attach causes later counts too
 
 
-def attach(host: Host, number: int) -> None:
-    """Attach a new tap."""
-    wires.batch(host.ns, [f"tuntap add idle{number} mode tap"])
+def attach(host: Host, idle: str, number: int) -> None:
+    """Attach a silent guest, whose interface is in the namespace ``idle``."""
+    wires.batch(idle, [f"link add name idle{number} up type veth peer name idle{number} netns {host.ns}"])
     mac = f"52:54:00:01:{number >> 8:02x}:{number & 255:02x}"
     body = {"network": "blue", "tap": f"idle{number}", "mac": mac, "name": f"idle{number}"}
     Unix(host.socket).call("POST", "/v1/guests", body)
 
 
-def attach_cost_ms(host: Host, number: int) -> float:
+def attach_cost_ms(host: Host, idle: str, number: int) -> float:
     """Return the CPU time that the daemon needs for one more guest."""
     before = cpu_us([host])
-    attach(host, number)
+    attach(host, idle, number)
     time.sleep(SETTLE_S)
     return (cpu_us([host]) - before) / 1000
 
@@ -49,8 +48,13 @@ def silence_s(caller: str, guest: Guest, to: Host) -> float:
     command = ["ip", "netns", "exec", caller, "ping", "-nD", "-i", "0.005", "-w", "120", guest.v4]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, pipesize=1 << 20) as ping:
         try:
-            guest.migrate(to)
-            time.sleep(1)
+            old, tap = guest.tap, guest.new_tap(to)
+            guest.attach(to, "blue", tap, "--takeover")
+            time.sleep(SETTLE_S)  # stands for the transfer of memory
+            guest.resume(to, tap)
+            time.sleep(2)  # polling for the endpoint would keep the daemon busy
+            guest.wait_on(to)
+            guest.delete_tap(old)
         finally:
             ping.terminate()
         times = [float(each) for each in re.findall(r"(?m)^\[([\d.]+)\] 64 bytes", ping.communicate()[0])]
@@ -69,13 +73,15 @@ def main() -> None:
         caller = lab.container("caller")
         third.json("attach", "blue", "--netns", caller)
         guest = Guest(lab, stack).start(other, "blue")
+        idle = lab.container("idle")
+        wires.set_sysctls(idle, {"ipv6/conf/default/disable_ipv6": "1"})
         attached = 0
         smallest = 0.0
         for size in SIZES:
             for number in range(attached, size - ROUNDS):
-                attach(full, number)
+                attach(full, idle, number)
             time.sleep(2)
-            costs = [attach_cost_ms(full, number) for number in range(size - ROUNDS, size)]
+            costs = [attach_cost_ms(full, idle, number) for number in range(size - ROUNDS, size)]
             attached = size
             smallest = smallest or statistics.median(costs)
             show(

@@ -29,6 +29,7 @@ from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address, HostFacts, HostId, Kind, MemberFacts, Rank, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.gossip import attach_session_filter, bind
+from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.kernel.host import offload
 from meshd.system.kernel.host.underlay import Underlay
 from meshd.system.kernel.namespace import Namespace
@@ -164,10 +165,16 @@ class OwnAddressWatch:
         self._told = advertised_address(cluster.settings, bound)
         self._wake = trio.Event()
         self._lost_at: float | None = None
+        self._used: set[str] = set()  # the devices that have an address or carry the underlay, or may by now
 
-    def changed(self) -> None:
-        """Check the underlay soon, because a device or address has changed."""
-        self._wake.set()
+    def changed(self, event: ForeignDevicesChanged) -> None:
+        """Check the underlay soon, unless the change is to a tap or veth that the host does not use.
+
+        A check reads all devices, and each guest that starts causes several such events.
+        """
+        if not event.of_tap or event.device in self._used:
+            self._used.add(event.device)
+            self._wake.set()
 
     async def run(self) -> None:
         """Check the underlay now, after every change and every UNDERLAY_CHECK_S, for ever.
@@ -198,6 +205,11 @@ class OwnAddressWatch:
                 cluster.reprogram(None)
             underlay = await in_kernel_thread(cluster.kernel.underlay, self._address_criteria(), cluster.mark)
             self._lost_at = None
+            if not self._wake.is_set():
+                self._used.clear()
+            self._used.update(
+                underlay.nics, (each.nic for each in underlay.held if each.ip[:2] != b"\xfe\x80")
+            )
             if underlay.address != self._bound.host:
                 self._rebind_gossip_sockets(Address(underlay.address, self._bound.port))
             self._announce_address(advertised_address(cluster.settings, self._bound))

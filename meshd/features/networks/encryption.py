@@ -74,7 +74,8 @@ async def start_handshakes(cluster: Cluster, network: NetworkId) -> None:
     """
     if network not in cluster.networks or not is_encrypted(cluster.networks[network]):
         return
-    cluster.reprogram(network)
+    if not cluster.endpoints.at(network, cluster.me):
+        cluster.reprogram(network)
     await cluster.reconciler.settled()
     for host in cluster.endpoints.hosts_on_network(network) - {cluster.me}:
         with suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:

@@ -44,6 +44,9 @@ class ForeignDevicesChanged(NamedTuple):
     """A device or address that is not meshd's has changed."""
 
     device: str = ""  # empty if any device may have changed
+    # Only a tap or veth, or its link-local address, has changed. Most of these devices belong to guests or
+    # containers, and do not affect the host.
+    of_tap: bool = False
 
 
 class FiltersDeleted(NamedTuple):

@@ -81,7 +81,7 @@ class NetlinkEventListener:
             self._firewall_checks.request(now)
         foreign_device = event.what in ("link", "address") and not names.looks_like_meshd_device(event.name)
         if foreign_device:
-            self._report(reports.ForeignDevicesChanged(event.name))
+            self._report(reports.ForeignDevicesChanged(event.name, event.of_tap))
         if self._events_lost:
             return  # a full comparison is already scheduled
         affects_nic = self._affects_lan(event) if foreign_device else self._affects_uplink_filter(event)

@@ -73,6 +73,7 @@ class KernelEvent(msgspec.Struct, frozen=True):
     mine: bool = False  # this daemon made the change
     row: RowKey | None = None  # for an FDB or neighbour event, the entry's key
     entry: FdbNeighEvent | None = None  # for an FDB or neighbour event, the entry's new value
+    of_tap: bool = False  # the event is about a tap or veth itself, or about its link-local address
 
 
 class EventBufferOverrun(msgspec.Struct, frozen=True):
@@ -244,7 +245,9 @@ class KernelEventStream:
                 or mine
                 or (not put and self._own_events.is_deleting(name))
             )
-            return KernelEvent("address", address.ifindex, name, not put, mine)
+            seen = self._devices.get(address.ifindex)
+            of_tap = address.ip.startswith(b"\xfe\x80") and bool(seen and seen.kind in linkdump.TAP_KINDS)
+            return KernelEvent("address", address.ifindex, name, not put, mine, of_tap=of_tap)
         return self._sysctl_event(chunk, start, end) if kind == RTM_NEWNETCONF else None
 
     def _sysctl_event(self, chunk: bytes, start: int, end: int) -> KernelEvent | None:
@@ -369,7 +372,9 @@ class KernelEventStream:
             return None  # a veth's container end, about to be moved; only the host end matters
         state = None if gone else self._link_of(seen)
         noted = self._own_events.consume_device_event(seen.name, state)
-        return KernelEvent("link", seen.ifindex, seen.name, gone, noted or mine)
+        return KernelEvent(
+            "link", seen.ifindex, seen.name, gone, noted or mine, of_tap=seen.kind in linkdump.TAP_KINDS
+        )
 
     def _watched_link_fields(self, seen: linkdump.LinkInfo) -> object:
         return seen.name, seen.up, seen.mtu, seen.mac, seen.master, self._link_of(seen)

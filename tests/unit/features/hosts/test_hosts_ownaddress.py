@@ -22,6 +22,7 @@ from meshd.features.hosts.ownaddress import (
     stored_own_host_facts,
 )
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
+from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.kernel.host.underlay import Underlay
 from tests.support.world import World
 
@@ -45,7 +46,7 @@ async def test_a_look_that_takes_long_is_not_taken_for_each_of_many_events(autoj
     async with trio.open_nursery() as nursery:
         nursery.start_soon(own.run)
         for _ in range(1000):
-            own.changed()
+            own.changed(ForeignDevicesChanged())
             await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
     assert 5 < len(looks) < 12
@@ -63,7 +64,7 @@ async def test_without_an_address_the_host_looks_every_second_and_else_seldom(au
         nursery.start_soon(own.run)
         for lost, expected in ((False, 2), (True, 60)):
             host.alarms.update(ownaddress.ALARM, ownaddress.ALARM("lost") if lost else None)
-            own.changed()
+            own.changed(ForeignDevicesChanged())
             await trio.sleep(1)
             looks.clear()
             await trio.sleep(60)
@@ -94,7 +95,7 @@ async def test_a_card_that_loses_its_address_again_is_waited_for_again(monkeypat
         for _ in range(2):
             there = None
             waited.clear()
-            own.changed()
+            own.changed(ForeignDevicesChanged())
             await trio.sleep(CARD_WAIT_S / 2)
             assert waited
             assert not any(waited)
@@ -103,6 +104,34 @@ async def test_a_card_that_loses_its_address_again_is_waited_for_again(monkeypat
             there = nic
             await trio.sleep(CARD_WAIT_S)
         nursery.cancel_scope.cancel()
+
+
+async def test_change_of_a_tap_causes_a_look_only_if_the_host_uses_it(monkeypatch, autojump_clock):
+    (host,) = World().hosts
+    held = (
+        LocalAddress(bytes([10, 8, 0, 1]), 24, "vpn0"),
+        LocalAddress(b"\xfe\x80" + bytes(14), 64, "vnet0"),
+    )
+
+    def underlay(want, mark):
+        return Underlay("192.0.2.1", "br0", 1500, (), nics=("br0", "veth0"), held=held)
+
+    def refuse(*_):
+        raise Unavailable("the rest of the look does not matter here")
+
+    monkeypatch.setattr(host.kernel, "underlay", underlay, raising=False)
+    monkeypatch.setattr(ownaddress, "host_facts", refuse)
+    own = own_address(host, Address("192.0.2.1", 7947))
+    await own._look()
+    for device, of_tap, is_due in (
+        ("vnet0", True, False),
+        ("vpn0", True, True),
+        ("veth0", True, True),
+        ("eth9", False, True),
+    ):
+        own._wake = trio.Event()
+        own.changed(ForeignDevicesChanged(device, of_tap))
+        assert own._wake.is_set() == is_due, device
 
 
 SO_GET_FILTER = 26
@@ -339,7 +368,7 @@ async def test_a_slow_look_is_followed_by_a_long_rest_which_a_change_ends_once_i
     await trio.sleep(10)
     nursery.start_soon(follower.own.run)
     await trio.sleep_until(600)
-    follower.own.changed()
+    follower.own.changed(ForeignDevicesChanged())
     await trio.sleep(10)
     assert looks == [10, 512.5, 600.02]
 
