@@ -20,6 +20,7 @@ import click
 from meshctl.commands.attach import attach
 from meshctl.errors import Failed
 from meshctl.output import Invocation
+from meshctl.setup.libvirt import wait_for_boot
 
 SCRIPTS = Path("/run/libvirt/meshd")
 PID_FILES = Path("/run/libvirt/qemu")
@@ -108,6 +109,7 @@ def _run_operation(ctx: click.Context, operation: str, hook: Path, domain: ET.El
         with attach.make_context("attach", arguments, ctx, help_option_names=[]) as call:
             _check_options(call)
             if operation == "prepare":
+                wait_for_boot(invocation.client, name, uuid)
                 invocation.client.get("networks", each.network)  # fail before the guest runs
                 link = SCRIPTS / f".new-{os.getpid()}"  # other guests may be starting too
                 link.symlink_to(hook)

@@ -43,8 +43,16 @@ def is_daemon_stopped() -> bool:
     return bool({"ActiveState=inactive", "ActiveState=failed"} & _unit_state_properties())
 
 
-def _unit_state_properties() -> set[str]:
-    command = ["systemctl", "show", "--property=ActiveState,ExecMainStatus", UNIT]
+def is_first_start_pending() -> bool:
+    """Return whether the daemon has not been ready since the boot, and systemd has a job to start it."""
+    if not is_init_system():
+        return False
+    properties = _unit_state_properties("Job,ActiveEnterTimestampMonotonic")
+    return "ActiveEnterTimestampMonotonic=0" in properties and "Job=" not in properties
+
+
+def _unit_state_properties(names: str = "ActiveState,ExecMainStatus") -> set[str]:
+    command = ["systemctl", "show", f"--property={names}", UNIT]
     return {*subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()}
 
 

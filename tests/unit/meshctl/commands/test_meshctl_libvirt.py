@@ -9,7 +9,10 @@ from click.testing import CliRunner
 
 from meshctl.client import Client
 from meshctl.commands import libvirt
+from meshctl.errors import Failed
 from meshctl.main import cli
+from meshctl.setup import libvirt as setup
+from meshctl.setup import systemd
 
 HOOK = Path(__file__).parents[4] / "systemd/libvirt-hook"
 LINE = "<script path='/run/libvirt/meshd/vms'/>"
@@ -50,6 +53,7 @@ def run_hook(folder, meshctl, operation, xml):
 def run(tmp_path, monkeypatch):
     """Run `meshctl libvirt` on a host whose daemon is ready, and knows every network."""
     monkeypatch.setattr(libvirt, "SCRIPTS", tmp_path / "scripts")
+    monkeypatch.setattr(systemd, "is_first_start_pending", lambda: False)
     monkeypatch.setattr(Client, "get", lambda *_: {})
 
     def invoke(xml, operation="prepare"):
@@ -155,3 +159,22 @@ def test_mistake_is_only_logged_in_a_live_migration(run, monkeypatch, is_live):
     statuses = [run(xml, operation).exit_code for operation in ("migrate", "prepare", "started")]
     assert statuses == [0, 0, 0 if is_live else libvirt.Refused.exit_status]
     assert ["no interface is on it" in line for line in logged] == [True] * is_live
+
+
+@pytest.mark.parametrize(
+    ("autostarts", "is_queued", "waits"), [(True, False, False), (True, True, True), (False, False, True)]
+)
+def test_only_libvirts_autostart_is_put_off_until_the_daemon_has_started(
+    run, monkeypatch, tmp_path, autostarts, is_queued, waits
+):
+    def systemd_run(*_, hint):
+        if is_queued:
+            raise Failed("the unit already exists")
+
+    monkeypatch.setattr(systemd, "is_first_start_pending", lambda: True)
+    monkeypatch.setattr(systemd, "run_command", systemd_run)
+    monkeypatch.setattr(setup, "AUTOSTART", tmp_path)
+    if autostarts:
+        (tmp_path / "vm1.xml").touch()
+    done = run(domain())
+    assert (done.exit_code == 0, "systemd will start vm1" in done.output) == (waits, not waits)
