@@ -38,7 +38,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "cni": ("commands.cni", "Install the CNI plugin for container runtimes."),
         "netavark": ("commands.netavark", "Install the netavark plugin for podman 5 and later."),
         "kubernetes": ("setup.kubernetes", "Enforce Kubernetes NetworkPolicy objects."),
-        "libvirt": ("commands.libvirt", "Attach a libvirt guest. libvirt's hook runs this command."),
+        "libvirt": ("commands.libvirt", "Install libvirt's hook, or attach a guest for that hook."),
         "client": ("commands.client", "Let laptops and phones join a network with WireGuard."),
     },
     "Configure networks": {

@@ -24,5 +24,6 @@ purge_host() {
   rm -rf /etc/meshd /etc/meshd-kubernetes /var/lib/meshd /var/lib/meshd-compose /run/meshd /usr/lib/meshd || true
   rm -f /opt/cni/bin/meshd /usr/local/lib/netavark/meshd # from meshctl cni install and netavark install
   rm -f /etc/cni/net.d/10-meshd.conflist /etc/modules-load.d/meshd-kubernetes.conf # from cni install --network
+  rm -f /etc/libvirt/hooks/qemu.d/meshd-local # from meshctl libvirt enable
   rm -f /etc/sysctl.d/89-meshd-accept-ra.conf /etc/systemd/system/*.wants/meshd.* /etc/systemd/system/*.wants/meshd-*
 }

@@ -17,6 +17,9 @@ configure_host() {
     echo "meshd: warning: some kernel settings of /usr/lib/sysctl.d/90-meshd.conf were refused; meshctl status lists the missing ones" >&2
   fi
 
+  # Update the hook that `meshctl libvirt enable` has installed.
+  [ ! -f /etc/libvirt/hooks/qemu.d/meshd-local ] || meshctl libvirt enable >/dev/null || true
+
   /usr/lib/meshd/check-docker | sed 's/^/meshd: warning: /' >&2
 
   if [ -d /run/systemd/system ]; then

@@ -33,6 +33,13 @@ cp -a "%{meshd_files}/." "%{buildroot}"
 cd "%{buildroot}"
 sed -i '1s|/usr/bin/python3|%{python}|' usr/bin/meshctl usr/sbin/meshd
 
+# The RPM of 0.2.2314 had libvirt's hook. Keep it where a guest uses it; posttrans updates the copy.
+%pre
+hook=/etc/libvirt/hooks/qemu.d/meshd
+if [ -f $hook ] && { [ -d /run/libvirt/meshd ] || grep -qs /run/libvirt/meshd/ /etc/libvirt/qemu/*.xml; }; then
+  cp -a $hook $hook-local
+fi
+
 # Unlike post, this runs after an upgrade has deleted the files of the other version.
 %posttrans
 . /usr/lib/meshd/service.sh
@@ -63,9 +70,7 @@ fi
 %files
 %dir /etc/needrestart
 %dir /etc/needrestart/conf.d
-# needrestart's file, and libvirt's folder of hooks. Its parents are left to libvirt, because rpm refuses a
-# second owner that gives them other modes.
-%config(noreplace) /etc/*/*/*
+%config(noreplace) /etc/needrestart/conf.d/meshd.conf
 /usr/bin/meshctl
 /usr/sbin/meshd
 /usr/lib/meshd

@@ -18,9 +18,9 @@ from xml.etree import ElementTree as ET
 import click
 
 from meshctl.commands.attach import attach
-from meshctl.errors import Failed
+from meshctl.errors import Failed, WrongUsage
 from meshctl.output import Invocation
-from meshctl.setup.libvirt import wait_for_boot
+from meshctl.setup.libvirt import enable_hook, wait_for_boot
 
 SCRIPTS = Path("/run/libvirt/meshd")
 PID_FILES = Path("/run/libvirt/qemu")
@@ -63,14 +63,23 @@ class Interface(NamedTuple):
 
 @click.command()
 @click.argument("operation")
-@click.argument("hook", type=click.Path(path_type=Path))
+@click.argument("hook", type=click.Path(path_type=Path), required=False)
 @click.pass_context
-def libvirt(ctx: click.Context, operation: str, hook: Path) -> None:
-    """Attach a libvirt guest. libvirt's hook runs this command.
+def libvirt(ctx: click.Context, operation: str, hook: Path | None) -> None:
+    """Install libvirt's hook, or attach a guest for that hook.
 
-    OPERATION is the hook's second argument, such as "started", and HOOK is its own path. The guest's XML is
-    read from standard input.
+    `meshctl libvirt enable` installs the hook. You need this with the RPM, and on any host with SELinux.
+
+    The hook runs this command with its second argument as OPERATION, such as "started", and its own path as
+    HOOK. The guest's XML is read from standard input.
     """
+    if operation == "enable" and hook is None:
+        path = enable_hook()
+        restart = "next: systemctl try-restart virtqemud, or libvirtd if this host uses that"
+        ctx.obj.emit({"hook": str(path)}, lambda: [f"the hook is {path}", restart])
+        return
+    if hook is None:
+        raise WrongUsage(f"{operation!r} needs HOOK", "to install the hook: meshctl libvirt enable")
     try:
         domain = ET.parse(sys.stdin.buffer).getroot()  # noqa: S314 (libvirt wrote it)
         _run_operation(ctx, operation, hook, domain)

@@ -47,6 +47,8 @@ UNIT_SCRIPTS = ("dns-redirect", "docker-down", "hand-over", "sockets", "start-wa
 # or pip has replaced it with another version.
 SCRIPT_DIRECTORY = f"{LIBRARY}/meshd"
 LIBVIRT_HOOK = "libvirt-hook"
+# A hook that SELinux forbids would stop all guests, so such a host gets it only by `meshctl libvirt enable`.
+SELINUX_CONFIG = "etc/selinux/config"
 PLACES = {
     # The scripts come first, so that an interrupted installation leaves no unit without its script.
     **{script: f"{SCRIPT_DIRECTORY}/{script}" for script in UNIT_SCRIPTS},
@@ -158,6 +160,8 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
     try:
         for name, place in PLACES.items():
             path = root / place
+            if name == LIBVIRT_HOOK and (root / SELINUX_CONFIG).exists() and not path.exists():
+                continue
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
             if name in UNIT_SCRIPTS:
                 path.parent.chmod(0o755)  # whatever the umask: meshd-docker-down@ does not run as root

@@ -1,13 +1,28 @@
-"""Lets libvirt's guests wait for the daemon at boot."""
+"""Installs libvirt's hook on request, and lets libvirt's guests wait for the daemon at boot."""
 
+import os
 from pathlib import Path
 
 from meshctl.client import Client
 from meshctl.errors import Failed
-from meshctl.setup import systemd
+from meshctl.setup import files, install, systemd
 
+PACKAGED_HOOK = Path("/etc/libvirt/hooks/qemu.d/meshd")  # the Debian package's
+LOCAL_HOOK = Path("/", install.PLACES[install.LIBVIRT_HOOK])
 AUTOSTART = Path("/etc/libvirt/qemu/autostart")
 BOOT_S = 600.0  # longer than the network's services wait before they let the boot continue
+
+
+def enable_hook() -> Path:
+    """Write the hook unless the Debian package's is active, and return its path. Raises Failed."""
+    if os.access(PACKAGED_HOOK, os.X_OK):
+        return PACKAGED_HOOK
+    try:
+        LOCAL_HOOK.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        files.replace_atomically(LOCAL_HOOK, install.shipped_file(install.LIBVIRT_HOOK).read_bytes(), 0o755)
+    except OSError as error:
+        raise Failed(f"{LOCAL_HOOK} cannot be written: {error.strerror}", "run the command as root") from None
+    return LOCAL_HOOK
 
 
 def wait_for_boot(client: Client, name: str, uuid: str) -> None:

@@ -178,3 +178,15 @@ def test_only_libvirts_autostart_is_put_off_until_the_daemon_has_started(
         (tmp_path / "vm1.xml").touch()
     done = run(domain())
     assert (done.exit_code == 0, "systemd will start vm1" in done.output) == (waits, not waits)
+
+
+@pytest.mark.parametrize("is_packaged", [True, False])
+def test_enable_leaves_exactly_one_hook(tmp_path, monkeypatch, is_packaged):
+    monkeypatch.setattr(setup, "PACKAGED_HOOK", tmp_path / "meshd")
+    monkeypatch.setattr(setup, "LOCAL_HOOK", tmp_path / "meshd-local")
+    if is_packaged:
+        setup.PACKAGED_HOOK.symlink_to(HOOK)
+    assert CliRunner().invoke(cli, ["libvirt", "enable"]).exit_code == 0
+    (hook,) = tmp_path.iterdir()
+    assert hook.read_text() == HOOK.read_text()
+    assert os.access(hook, os.X_OK)

@@ -153,6 +153,18 @@ def test_what_the_operator_masked_stays_so_and_the_null_device_keeps_its_mode(me
     } - {masked}
 
 
+def test_host_with_selinux_gets_no_libvirt_hook_but_an_enabled_one_is_updated(tmp_path):
+    (tmp_path / "etc/selinux").mkdir(parents=True)
+    (tmp_path / "etc/selinux/config").touch()
+    write(Path("/srv/bin"), tmp_path)
+    assert not (tmp_path / "etc/libvirt").exists()
+    hook = tmp_path / PLACES[install.LIBVIRT_HOOK]
+    hook.parent.mkdir(parents=True)
+    hook.write_text("an older version's\n")
+    write(Path("/srv/bin"), tmp_path)
+    assert hook.read_text() == (ROOT / "systemd/libvirt-hook").read_text()
+
+
 def test_a_unit_runs_programs_whose_folder_is_named_with_what_means_something_to_systemd(tmp_path):
     scripts = tmp_path / "my %n mesh \U0001f980" / "bin"
     scripts.mkdir(parents=True)
