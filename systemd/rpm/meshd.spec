@@ -1,4 +1,5 @@
 # systemd/rpm/build defines meshd_version and meshd_files, the folder with the package's files.
+# meshd_bundled and meshd_licenses describe the libraries in that folder.
 
 # RHEL 9's python3 is too old. RHEL 9, RHEL 10 and Fedora all offer this version, so one package fits them all.
 %global python /usr/bin/python3.12
@@ -13,11 +14,15 @@ Name: meshd
 Version: %{meshd_version}
 Release: 1
 Summary: Container network between bare-metal hosts, without a central store
-License: Apache-2.0
+# The second license is that of the BPF programs.
+License: Apache-2.0 AND (BSD-2-Clause OR GPL-2.0-only) %{meshd_licenses}
+Provides: %{meshd_bundled}
 AutoReqProv: no
 # The CNI plugin runs on the system's own python3.
 Requires: %{python}, /usr/bin/python3, glibc >= 2.34, nftables >= 1:1.0.6, iproute, libbpf, systemd >= 252
 Requires: findutils, gawk, shadow-utils, util-linux
+Requires(preun): findutils, gawk, iproute, nftables, systemd
+Requires(postun): systemd
 Recommends: iproute-tc
 Suggests: openssh-clients
 
@@ -32,6 +37,10 @@ The command is meshctl; "meshctl init" makes the first host of a cluster.
 cp -a "%{meshd_files}/." "%{buildroot}"
 cd "%{buildroot}"
 sed -i '1s|/usr/bin/python3|%{python}|' usr/bin/meshctl usr/sbin/meshd
+# Own the bytecode that posttrans compiles.
+find usr/lib/meshd -name '*.py' | sed -E 's|(.*)/(.*)py$|\1/__pycache__/\2cpython-312.pyc|' |
+  awk '{ print "%%ghost %%attr(0644, root, root) /" $0; sub("/[^/]*$", ""); print "%%ghost %%dir %%attr(0755, root, root) /" $0 }' |
+  sort -u >"%{_builddir}/bytecode"
 
 # The RPM of 0.2.2314 had libvirt's hook. Keep it where a guest uses it; posttrans updates the copy.
 %pre
@@ -67,7 +76,7 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
   systemctl daemon-reload || true
 fi
 
-%files
+%files -f bytecode
 %dir /etc/needrestart
 %dir /etc/needrestart/conf.d
 %config(noreplace) /etc/needrestart/conf.d/meshd.conf

@@ -144,9 +144,9 @@ def test_upgrade_and_rollback_lose_no_packet_of_a_running_container(lan, rpms):
             wait_ready(host)
             wait_for(f"version {version}", partial(has_version, debian, host, version), UNIT_S)
             wait_in_sync(host)
-            # No file or bytecode folder of the other version is left, and all code is compiled for Python 3.12.
+            # The package owns all files, so none of the other version is left, and all code is compiled.
             owned = host.sh("rpm --verify meshd; rpm --query --list meshd | grep ^/usr/lib/meshd")
-            found = host.sh("find /usr/lib/meshd -name __pycache__ -prune -o -print")
+            found = host.sh("find /usr/lib/meshd")
             assert sorted(found.splitlines()) == sorted(owned.splitlines())
             compiled = host.sh("find /usr/lib/meshd -name '*.cpython-312.pyc'")
             assert len(compiled.splitlines()) == found.count(".py\n")
@@ -155,6 +155,31 @@ def test_upgrade_and_rollback_lose_no_packet_of_a_running_container(lan, rpms):
     host.sh("systemctl stop meshd")
     dnf(host, INSTALL.replace("install", "reinstall"))
     assert main_pid(host) == 0
+
+
+def test_libvirt_has_the_hook_only_where_it_is_enabled_or_in_use(lan, rpms):
+    host = lan.hosts[1]
+    hook = "/etc/libvirt/hooks/qemu.d/meshd"
+    shipped = (ROOT / "systemd/libvirt-hook").read_text()
+    reinstall = INSTALL.replace("install", "reinstall")
+    install_rpm(host, rpms[VERSION])
+    assert not (host.root / "etc/libvirt").exists()
+    assert "bundled(python3dist(trio)) = " in host.sh("rpm --query --provides meshd")
+
+    host.write(hook, "the hook of 0.2.2314", 0o755)
+    dnf(host, reinstall)
+    assert not (host.root / f"{hook}-local"[1:]).exists()
+    host.write("/etc/libvirt/qemu/vm1.xml", "<script path='/run/libvirt/meshd/vms'/>")
+    dnf(host, reinstall)
+    host.sh(f"rm {hook}")  # as rpm does in an upgrade
+    dnf(host, reinstall)
+    assert host.sh(f"cat {hook}-local") == shipped
+
+    host.sh(f"rm {hook}-local; meshctl libvirt enable")
+    assert host.sh(f"test -x {hook}-local; cat {hook}-local") == shipped
+    dnf(host, REMOVE)
+    host.sh(PURGE)
+    assert host.sh("find /etc/libvirt/hooks -type f") == ""
 
 
 def test_installed_rpm_serves_the_runtimes_and_survives_a_reboot(lan, rpms):
