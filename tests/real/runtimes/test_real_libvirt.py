@@ -7,15 +7,26 @@ import re
 import statistics
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from itertools import pairwise
 
 import pytest
 
+from meshctl.client import ANSWER_S
 from meshctl.lab import wires
 from tests.real.rigs import libvirt
 from tests.real.rigs.booted import BootedLan, wait_for
-from tests.real.rigs.bootedmesh import UNIT_S, VERSION, ask, form, knows, start_wireguard_go, wait_ready
+from tests.real.rigs.bootedmesh import (
+    NETWORK,
+    UNIT_S,
+    VERSION,
+    ask,
+    form,
+    knows,
+    start_wireguard_go,
+    wait_ready,
+)
 from tests.real.rigs.libvirt import GUEST_S, echoes, inside
 from tests.support import manual, sockets
 from tests.support.safety import promise
@@ -26,6 +37,24 @@ GUIDE = manual.page("docs/guides/guests.md")
 CREATE, START, PING, TAP, ATTACH, DETACH, DELETE_TAP, MIGRATE = (step.line for step in manual.steps(GUIDE))
 RESTART, QEMU = manual.example(GUIDE, "try-restart"), manual.example(GUIDE, "qemu-system")
 INTERFACE, METADATA = manual.example(GUIDE, "<interface"), manual.example(GUIDE, "<metadata")
+SYSTEM = f"-display none -kernel {libvirt.KERNEL} -initrd {libvirt.INITRD} -append '{libvirt.ARGUMENTS}'"
+QEMU_LINE = QEMU.replace("-drive file=vm2.qcow2", SYSTEM).strip()
+QEMU_UNIT = manual.example(GUIDE, "ExecStopPost")
+NOTE = manual.page("docs/internals/libvirt.md")
+HOT_PLUGGED = manual.example(NOTE, "managed='no'")
+HOOK = "/etc/libvirt/hooks/qemu.d/meshd"
+PLAIN_INTERFACE = "<interface type='ethernet'><model type='virtio'/></interface>"
+MAC = "52:54:00:00:00:02"
+# Keeps network-online.target, and so meshd, waiting until the test creates a file.
+SLOW_NETWORK = """[Unit]
+Before=network-online.target
+ConditionPathExists=/root/slow
+[Service]
+Type=oneshot
+ExecStart=timeout 600 sh -c 'while [ -e /root/slow ]; do sleep 0.2; done'
+[Install]
+WantedBy=network-online.target
+"""
 MIGRATIONS = int(os.environ.get("MESHD_MIGRATIONS", "20"))
 OTHER_HOOK = '#!/bin/sh\necho "$1 $2" >>/root/other-hook\n'
 
@@ -57,7 +86,7 @@ def stack(lan):
         yield made
     for host in lan.hosts:
         host.sh(
-            "for guest in $(virsh list --all --name); do virsh destroy $guest || :; virsh undefine $guest || :; done"
+            "for guest in $(virsh list --all --name); do virsh destroy $guest || :; virsh undefine --managed-save $guest || :; done"
         )
     for host in lan.hosts:
         wait_for("the endpoints' end", lambda host=host: ask(host, "endpoint", "ls") == [], UNIT_S)
@@ -100,6 +129,38 @@ def address(host, name):
     return endpoint(host, name)["ips"][0].partition("/")[0]
 
 
+def interface_with(line):
+    return INTERFACE.replace("<model", f"{line}<model")
+
+
+def refusal(host, name):
+    """Start a guest that must not start, and return the error."""
+    done = host.run("virsh", "start", name, check=False)
+    assert done.returncode, f"{name} has started"
+    return done.stderr
+
+
+def boot(host):
+    host.clear_network()
+    host.boot()
+    wait_ready(host)
+
+
+def running(host):
+    return {*host.sh("virsh list --name").split()}
+
+
+@contextmanager
+def replaced(host, path, script):
+    """Replace one of a host's programs."""
+    host.sh(f"cp -a {path} /root/original")
+    host.write(path, script, 0o755)
+    try:
+        yield
+    finally:
+        host.sh(f"cp -a /root/original {path}")
+
+
 @contextmanager
 def longest_silence(ns, ip, silences):
     """Ping every 10 ms, and append the longest pause between the replies."""
@@ -119,7 +180,7 @@ def test_guest_gets_its_configuration_and_keeps_its_address_over_restarts(lan, s
     web = container(stack, lan)
     stack.enter_context(closing(sockets.Server(lan.hosts[1].ns, "outside")))
     libvirt.define(first, "vm1", INTERFACE, METADATA)
-    libvirt.define(first, "other", "<interface type='ethernet'><model type='virtio'/></interface>")
+    libvirt.define(first, "other", PLAIN_INTERFACE)
     first.sh(f"virsh start other; {START}")
     ip = address(first, "vm1")
     calls = f"for to in web {second.address}; do (echo; sleep 2) | nc $to 8000; done"
@@ -139,9 +200,8 @@ def test_guest_gets_its_configuration_and_keeps_its_address_over_restarts(lan, s
         assert inside(web, ip, "echo up") == "up\n"
     first.sh("virsh autostart vm1; virsh destroy other")
     first.pull_the_plug()
-    first.clear_network()
-    first.boot()
-    wait_ready(first)
+    boot(first)
+    wait_for("the guest", lambda: "vm1" in running(first), GUEST_S)
     assert inside(web, ip, "echo up") == "up\n"
     assert "all is well" in first.sh("meshctl status")
 
@@ -157,6 +217,175 @@ def test_guest_never_runs_with_a_tap_that_leads_into_the_host(lan, stack):
     tap = re.findall(r"vnet\d+", first.sh("virsh domiflist vm2"))[1]
     with promise("a tap that is not attached passes nothing"):
         assert first.sh(f"ip link show {tap} up").strip() == ""
+
+
+def test_interface_is_hot_plugged_on_a_network_that_no_guest_has_used(lan, stack):
+    first = lan.hosts[0]
+    libvirt.define(first, "vm2", "")
+    first.write("/root/nic.xml", HOT_PLUGGED)
+    stack.callback(first.sh, DELETE_TAP)
+    first.sh(f"virsh start vm2; {TAP}; {ATTACH.replace('vms', NETWORK)}")
+    first.sh("virsh attach-device vm2 /root/nic.xml")
+    assert "LOWER_UP" in first.sh("ip link show tap0")
+    assert endpoint(first, "vm2")["mac"] == MAC
+
+
+def test_xml_that_would_have_no_effect_keeps_the_guest_from_starting(lan, stack):
+    first = lan.hosts[0]
+    libvirt.define(first, "vm1", INTERFACE)
+    first.sh(f"{START}; virsh destroy vm1; virsh undefine vm1")  # the network's script exists now
+    for interface, metadata, error in [
+        (interface_with("<filterref filter='clean-traffic'/>"), "", "filter with meshctl policy"),
+        (interface_with("<bandwidth><outbound average='9'/></bandwidth>"), "", "only <inbound>"),
+        (interface_with("<source><ip address='192.0.2.9' prefix='24'/></source>"), "", "in <source>"),
+        (interface_with("<target dev='tap0' managed='no'/>"), "", "not support managed='no'"),
+        (interface_with("<guest dev='eth7'/>"), "", "not support <guest>"),
+        (INTERFACE.replace("type='ethernet'", "type='ethernet' trustGuestRxFilters='yes'"), "", "own MAC"),
+        (INTERFACE.replace("/run/", "/var/run/"), "", "spell it"),
+        (INTERFACE.replace("/run/libvirt/meshd/vms", HOOK), "", "spell it"),
+        (INTERFACE, METADATA.replace("urn:meshd", "urn:mesdh"), "urn:mesdh"),
+        (INTERFACE, METADATA.replace("guest", "gest"), "<gest"),
+        (INTERFACE, METADATA.replace("</guest>", "<attach network='vms'/></guest>"), "second <attach>"),
+        (PLAIN_INTERFACE, METADATA, "no interface is on it"),
+    ]:
+        libvirt.define(first, "vm1", interface, metadata)
+        assert error in refusal(first, "vm1")
+        first.sh("virsh undefine vm1")
+
+
+def test_xml_that_meshd_allows_takes_effect(lan, stack):
+    first = lan.hosts[0]
+    web = container(stack, lan)
+    lines = "<target dev='tap7'/><mtu size='1400'/>"
+    theirs = "<backup xmlns='urn:other'><attach disk='vda'/></backup></metadata>"
+    interfaces = interface_with(f"<mac address='{MAC}'/>{lines}") + interface_with("<link state='down'/>")
+    libvirt.define(
+        first, "vm1", interfaces, METADATA.replace("</metadata>", theirs).replace("--publish 2222:22", "")
+    )
+    first.sh(START)
+    both = {each["mac"]: each for each in ask(first, "endpoint", "ls") if each["name"] == "vm1"}
+    assert [each["labels"] for each in both.values()] == [{"role": "db"}] * 2
+    carrier = "ip link set eth1 up; cat /sys/class/net/eth1/carrier"
+    assert inside(web, both[MAC]["ips"][0].partition("/")[0], carrier) == "0\n"
+    assert "mtu 1400" in first.sh("ip link show tap7")
+
+
+def test_running_guest_with_refused_xml_still_migrates(lan, stack):
+    first, second, _ = lan.hosts
+    web = container(stack, lan)
+    libvirt.define(first, "vm1", INTERFACE)
+    first.sh(START)
+    ip = address(first, "vm1")
+    inside(web, ip, "true")
+    # libvirt calls no hook for this, so the guest is now like one that 0.2.2314 has started.
+    first.sh(
+        """virsh metadata vm1 urn:mesdh --key m --set "<guest><attach network='vms'/></guest>" --live --config"""
+    )
+    first.sh(f"{MIGRATE} --persistent")
+    assert inside(web, ip, "echo up") == "up\n"
+    assert "guest vm1 will not start again" in second.sh("journalctl --boot --priority=warning")
+    second.sh("virsh destroy vm1; virsh undefine vm1")
+    first.sh(MIGRATE.replace("--live", "--offline --persistent"))
+    assert "urn:mesdh" in refusal(second, "vm1")
+
+
+@pytest.mark.parametrize("fault", ["exit 1", "exec /missing", "exec sleep 100"])
+def test_broken_meshctl_stops_no_other_guest(lan, stack, fault):
+    first = lan.hosts[0]
+    copy = f"<metadata><old xmlns='urn:other'><![CDATA[{INTERFACE}]]></old></metadata>"
+    libvirt.define(
+        first, "other", PLAIN_INTERFACE, f"<description><![CDATA[{INTERFACE}]]></description>{copy}"
+    )
+    with replaced(first, "/usr/bin/meshctl", f"#!/bin/sh\n{fault}\n"):
+        first.sh("virsh start other; systemctl restart libvirtd")
+        assert running(first) == {"other"}
+
+
+def test_stopped_daemon_stops_only_its_own_guests(lan, stack):
+    first = lan.hosts[0]
+    libvirt.define(first, "vm1", INTERFACE)
+    libvirt.define(first, "other", PLAIN_INTERFACE, "<title>not on meshd</title>")
+    stack.callback(first.sh, "systemctl start meshd")
+    first.sh(
+        "virsh autostart vm1; systemctl stop meshd.socket meshd-cni.socket meshd-docker.socket meshd-dns.socket meshd"
+    )
+    assert "systemctl start meshd" in refusal(first, "vm1")
+    first.sh("virsh start other; virsh managedsave other; virsh start other")
+    assert running(first) == {"other"}
+
+
+def test_host_with_selinux_runs_no_hook_until_it_is_enabled(lan, stack):
+    first = lan.hosts[0]
+    reinstall = "dpkg --install /root/meshd.deb"
+    folder = HOOK.rpartition("/")[0]
+    stack.callback(first.sh, f"rm -f /etc/selinux/config {HOOK}-local; chmod a+x {HOOK}; {RESTART}")
+    libvirt.define(first, "other", PLAIN_INTERFACE)
+    first.write("/etc/selinux/config", "")
+    with ExitStack() as denial:
+        first.sh(f"mount --bind -o noexec {folder} {folder}; rm -rf /run/libvirt/meshd")
+        denial.callback(first.sh, f"umount {folder}")
+        assert "Permission denied" in refusal(first, "other")
+        first.sh(f"{reinstall}; virsh start other; {RESTART}")
+        assert running(first) == {"other"}
+
+    libvirt.define(first, "vm1", INTERFACE)
+    assert "/run/libvirt/meshd/vms" in refusal(first, "vm1")
+    first.sh(f"meshctl libvirt enable; {RESTART}\n{START}")
+    assert endpoint(first, "vm1")["host"] == first.name
+
+    # After 0.2.2314, the package's hook is active. An upgrade keeps the host's guests working.
+    first.sh(f"virsh destroy vm1; rm {HOOK}-local; chmod a+x {HOOK}; {reinstall}; {START}")
+    assert first.sh(f"find {folder} -type f -executable") == f"{HOOK}-local\n"
+
+
+@pytest.mark.parametrize("stopped_by", ["libvirt-guests", "scope", "service"])
+def test_guest_that_shut_down_with_its_host_starts_elsewhere(lan, stack, stopped_by):
+    first, second, _ = lan.hosts
+    for host in (first, second):
+        libvirt.define(host, "vm1", interface_with(f"<mac address='{MAC}'/>"))
+    if stopped_by == "service":
+        service = f"ExecStartPre={TAP}\nExecStartPre={ATTACH}\nExecStart={QEMU_LINE}\nExecStop=sleep 3\n"
+        first.write("/etc/systemd/system/vm2.service", f"{QEMU_UNIT}\n{service}")
+        first.sh("systemctl start vm2")
+    elif stopped_by == "scope":
+        first.sh(f"systemctl stop libvirt-guests; {START}")
+        scope = first.sh("systemctl list-units --plain --no-legend 'machine-qemu*'").split()[0]
+        # This unit keeps the guest running for the first seconds of the shutdown.
+        delay = f"[Unit]\nAfter={scope}\n[Service]\nRemainAfterExit=yes\nExecStop=sleep 3\n"
+        first.write("/etc/systemd/system/delay.service", delay)
+        first.sh("systemctl start delay")
+    else:
+        first.write("/etc/default/libvirt-guests", "ON_SHUTDOWN=suspend\n")
+        first.sh(f"systemctl start libvirt-guests; {START}")
+    wait_for("the endpoint", lambda: ask(second, "endpoint", "ls"), UNIT_S)
+    stack.callback(boot, first)
+    first.power_off()
+    wait_for("the endpoint's end", lambda: ask(second, "endpoint", "ls") == [], UNIT_S)
+    second.sh(START)
+    assert endpoint(second, "vm1")["mac"] == MAC
+
+
+def test_autostarted_guest_survives_a_slow_boot_and_holds_up_no_other(lan, stack):
+    first = lan.hosts[0]
+    web = container(stack, lan)
+    for name, interface in {"vm1": INTERFACE, "other": PLAIN_INTERFACE, "manual": INTERFACE}.items():
+        libvirt.define(first, name, interface)
+    first.write("/etc/systemd/system/slow.service", SLOW_NETWORK)
+    first.sh("virsh autostart vm1; virsh autostart other; systemctl enable slow; touch /root/slow")
+    first.power_off()
+    with ThreadPoolExecutor() as pool:
+        booted = pool.submit(boot, first)
+        try:
+            wait_for("the other guest", lambda: "other" in first.sh("virsh list", check=False), GUEST_S)
+            by_hand = pool.submit(first.sh, "virsh start manual")
+            time.sleep(ANSWER_S + 5)
+            assert first.sh("systemctl is-active meshd", check=False) == "inactive\n"
+        finally:
+            (first.root / "root/slow").unlink()
+        booted.result()
+        by_hand.result()
+    wait_for("the guests", lambda: running(first) == {"vm1", "other", "manual"}, GUEST_S)
+    assert inside(web, address(first, "vm1"), "echo up") == "up\n"
 
 
 @pytest.mark.parametrize("network", ["vms", "safe"])
@@ -232,8 +461,7 @@ def test_plain_qemu(lan, stack):
     first = lan.hosts[0]
     web = container(stack, lan)
     first.sh(f"{TAP}; {ATTACH}")
-    system = f"-display none -kernel {libvirt.KERNEL} -initrd {libvirt.INITRD} -append '{libvirt.ARGUMENTS}'"
-    first.sh(f"systemd-run --unit qemu {QEMU.replace('-drive file=vm2.qcow2', system)}")
+    first.sh(f"systemd-run --unit qemu {QEMU_LINE}")
     ip = address(first, "vm2")
     assert inside(web, ip, "(echo; sleep 2) | nc web 8000").split() == ["web", ip]
     first.sh(f"{DETACH}; systemctl stop qemu; {DELETE_TAP}")
