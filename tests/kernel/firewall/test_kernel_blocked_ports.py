@@ -99,6 +99,20 @@ def test_the_remedy_opens_the_containers_ports_on_the_addresses_that_are_publish
     assert not alarms(host, PUBLISHED._replace(within=ip_network("192.0.0.0/24")))
 
 
+@pytest.mark.parametrize(("hook", "value"), [("prerouting", "no"), ("forward", "loose")])
+@pytest.mark.parametrize("before", ["", "IPv6_rpfilter=yes\n", "IPv6_rpfilter = strict\n"])
+def test_remedy_for_firewalld_sets_a_value_that_its_version_knows(host, tmp_path, hook, value, before):
+    chain = f"type filter hook {hook} priority 10; fib saddr . mark . iif oif missing drop"
+    host.run("nft", f"table inet firewalld {{ chain c {{ {chain}; }}; }}")
+    (alarm,) = alarms(host, RequiredFlow(TrafficKind.SENT, "network blue", "mo01234567", 6, "tcp"))
+    edit, reload = alarm.remedy.split(" && ")
+    settings = tmp_path / "firewalld.conf"
+    settings.write_text(f"DefaultZone=public\n{before}")
+    host.run("sh", "-ec", edit.replace("/etc/firewalld", str(tmp_path)))
+    assert settings.read_text() == f"DefaultZone=public\nIPv6_rpfilter={value}\n"
+    assert reload == "firewall-cmd --reload"
+
+
 @pytest.mark.guest
 def test_a_second_uplink_is_one_that_only_a_routing_rule_leads_to(host):
     for number in (0, 1, 2):

@@ -22,10 +22,9 @@ COMMANDS_MAX = 8  # if more are needed, the alarm shows the next ones once these
 
 _BRIDGES = f"{names.BRIDGE}*"
 _RPFILTER = "firewalld (IPv6_rpfilter)"
+_FIREWALLD_CONF = "/etc/firewalld/firewalld.conf"  # it need not have the setting, which is on by default
 _SET_RPFILTER = {  # from the strictest value to the loosest
-    value: shell.quote_command(
-        "sed", "-i", f"s/^IPv6_rpfilter=.*/IPv6_rpfilter={value}/", "/etc/firewalld/firewalld.conf"
-    )
+    value: f"sed -i -e '$a IPv6_rpfilter={value}' -e '/^IPv6_rpfilter/d' {_FIREWALLD_CONF}"
     for value in ("strict", "loose", "no")
 }
 # The IPv6_rpfilter that each of these flows needs.
@@ -90,7 +89,7 @@ def _firewall_rule_blocks(
 ) -> Iterator[_FirewallBlock]:
     for blocker in checker.find_blocking_chains(firewalls, list(flows.packets_at_each_hook(flow, uplinks))):
         if _is_reverse_path_filter(blocker):
-            yield _reverse_path_block(flow, blocker.chain)
+            yield _reverse_path_block(flow, blocker)
         elif flow.way in _HOST_ACCESS:
             continue
         elif remedies.is_strict_forwarding(blocker.chain, blocker.rule):
@@ -108,7 +107,7 @@ def _second_uplink_blocks(
     for blocker in checker.find_blocking_chains(firewalls, flows.second_uplink_traffic(flow, device)):
         if _is_reverse_path_filter(blocker):
             if blocker.traffic.hook == "forward" or flows.sees_container_address(flow, blocker.base["prio"]):
-                yield _reverse_path_block(flow, blocker.chain, device)
+                yield _reverse_path_block(flow, blocker, device)
         elif remedies.is_strict_forwarding(blocker.chain, blocker.rule):
             yield _strict_forwarding_block(flow)
 
@@ -118,10 +117,17 @@ def _is_reverse_path_filter(blocker: checker.TrafficBlockingChain) -> bool:
     return any(verdicts.matched_packet_field(part).startswith("fib ") for part in parts)
 
 
-def _reverse_path_block(flow: RequiredFlow, chain: ForeignChain, second_uplink: str = "") -> _FirewallBlock:
+def _reverse_path_block(
+    flow: RequiredFlow, blocker: checker.TrafficBlockingChain, second_uplink: str = ""
+) -> _FirewallBlock:
+    chain = blocker.chain
     traffic = f"{flow.text} on {second_uplink}" if second_uplink else flow.text
     if chain.table == remedies.FIREWALLD:
-        return _FirewallBlock(_RPFILTER, traffic, [_SET_RPFILTER[_HOST_ACCESS.get(flow.way, "strict")]])
+        # Before 2.2, firewalld knows only "yes" and "no", and silently takes other values for "yes". Only
+        # later versions lock their table, or filter in the forward hook.
+        has_modes = blocker.table.is_owned or blocker.traffic.hook == "forward"
+        value = _HOST_ACCESS.get(flow.way, "strict") if has_modes else "no"
+        return _FirewallBlock(_RPFILTER, traffic, [_SET_RPFILTER[value]])
     if flow.way in _HOST_ACCESS:
         allow = remedies.SuggestedAcceptRule(in_device=flow.bridge, name_table=True)
     elif second_uplink:
