@@ -21,9 +21,10 @@ import trio
 from meshd.core.plan import tunnel
 from meshd.core.plan.reserved_numbers import VXLAN_SOURCE_PORTS
 from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.networks.encrypted import with_encryption
 from meshd.features.monitor import frames
 from meshd.features.networks import encryption, networks, vxlans
-from meshd.model import Address, HostId, NetworkId, text_ip
+from meshd.model import Address, HostId, Network, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.query import Query
@@ -82,6 +83,8 @@ class TunnelTester:
             return [Obstacle(f"{host} has no WireGuard", f"on {host}, {GET_WIREGUARD}")]
         if holder := (await vxlans.foreign_vnis(cluster, encrypted=True)).get(network.vni):
             return [Obstacle(f"on {host}, {holder} uses the VNI {network.vni}", "delete that device")]
+        if obstacles := await self._firewall_obstacles(test.network, network):
+            return obstacles
         self._keep_running(test.id)
         cluster.reprogram(test.network)
         await cluster.reconciler.settled()
@@ -89,6 +92,19 @@ class TunnelTester:
             hint = error.hint or "run meshctl doctor"
             return [Obstacle(f"{host} cannot set up WireGuard: {error.what}", f"on {host}, {hint}")]
         return []
+
+    async def _firewall_obstacles(self, id_: NetworkId, network: Network) -> list[Obstacle]:
+        """Describe the packets that other firewalls would begin to drop, if this host is attached."""
+        cluster = self._cluster
+        if cluster.attachments.host_access().isdisjoint(cluster.endpoints.at(id_, cluster.me)):
+            return []
+        before = await cluster.hooks.host_endpoint_alarms(id_, network)
+        after = await cluster.hooks.host_endpoint_alarms(id_, with_encryption(network))
+        where = f"on {cluster.host_name(cluster.me)}"
+        new = (each for each in after if each not in before)
+        return [
+            Obstacle(f"{where}, with encryption, {each.summary}", f"{where}, {each.advice}") for each in new
+        ]
 
     def _keep_running(self, test: bytes) -> None:
         self._deadlines[test] = self._cluster.clock.now() + ABANDONED_S

@@ -4,11 +4,13 @@ The endpoint is the one that --host-access creates (hostaccess.py). hostguard.py
 through it, and hostchecks.py tells the operator what does.
 """
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
 
 from meshd import shell
+from meshd.alarms import Alarm
 from meshd.core.plan import names
 from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.names import name_and_aliases
@@ -78,18 +80,28 @@ async def attach_host(ctx: EndpointContext, request: HostAttachRequest) -> Attac
     network = networks.find_by_name_or_id(cluster, request.network)
     facts = networks.settings_from_record(network)
     _check_supports_hosts(facts)
+    blocks = await cluster.hooks.host_endpoint_alarms(network.id, facts)
     async with cluster.locks.host_access_lock(network.id):
         mine, _ = hostaccess.find_host_endpoint(cluster, network.id)
         wanted = AttachRequest(network.id.hex(), Netns(HOST_NETNS), names.host(network.id), ips=request.ips)
         if mine is None:
             _check_has_no_clients(cluster, network.id)
+            _refuse_blocks(blocks)
             name = request.name or _default_name(ctx, network.id)
             wanted = msgspec.structs.replace(wanted, name=name, aliases=request.aliases)
         found = await attach(ctx, CheckedRequest(wanted, mac=None, published=(), allow=()))
         await hostaccess.make_lasting(cluster, found.id, request.name, request.aliases)
         endpoint = cluster.endpoints[found.id]
     shared = (_name_clash(ctx, network.id, name) for name in name_and_aliases(endpoint))
-    return found._replace(endpoint=endpoint, warnings=(*found.warnings, *filter(None, shared)))
+    warnings = (*found.warnings, *filter(None, shared), *(each.text for each in blocks))
+    return found._replace(endpoint=endpoint, warnings=warnings)
+
+
+def _refuse_blocks(blocks: Sequence[Alarm]) -> None:
+    """Raise Conflict if other firewalls would drop a network's packets once this host is attached."""
+    if blocks:
+        what = f"if this host is attached, {'; '.join(each.summary for each in blocks)}{UNCHANGED}"
+        raise Conflict(what, f"to allow that, run: {' && '.join(each.remedy for each in blocks)}")
 
 
 def _default_name(ctx: EndpointContext, network: NetworkId) -> str:

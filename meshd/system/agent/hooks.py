@@ -7,19 +7,21 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from meshd.alarms import Alarm
 from meshd.core.node import FeatureMessageReceived
 from meshd.core.plan import objects
 from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.view import View
 from meshd.core.state.store import Change
-from meshd.model import Address, HostId, NetworkId
+from meshd.model import Address, HostId, Network, NetworkId
 from meshd.system.agent.query import Handler
 from meshd.system.process.ondemand import DeferredHandlers
 
 K = TypeVar("K")
 T = TypeVar("T")
 Task = Callable[[], Awaitable[None]]
+AlarmPredictor = Callable[[NetworkId, Network], Awaitable[list[Alarm]]]
 
 OK, WARN, FAIL, ABSENT = "ok", "warn", "fail", "absent"
 
@@ -109,6 +111,8 @@ class Hooks:
     """While one of these functions returns True, the reconciler deletes no kernel objects."""
     allows_first_sync: Sequence[Callable[[HostId, Address], Awaitable[bool]]] = ()
     """Functions that run before a host that knows no member syncs with a peer. False prevents the sync."""
+    host_endpoint_alarms: Sequence[AlarmPredictor] = ()
+    """Functions that predict the problems that this host's own endpoint causes on such an overlay."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
     queries: Sequence[Handler | DeferredHandlers[Handler]] = ()
@@ -140,6 +144,7 @@ class HookRegistry:
         self.needs_tunnel: list[Callable[[], bool]] = []
         self.blocks_deletions: list[Callable[[], bool]] = []
         self.allows_first_sync: list[Callable[[HostId, Address], Awaitable[bool]]] = []
+        self._host_endpoint_alarms: list[AlarmPredictor] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
         self.queries: dict[str, Handler | DeferredHandlers[Handler]] = {}
 
@@ -162,6 +167,7 @@ class HookRegistry:
         self.needs_tunnel += hooks.needs_tunnel
         self.blocks_deletions += hooks.blocks_deletions
         self.allows_first_sync += hooks.allows_first_sync
+        self._host_endpoint_alarms += hooks.host_endpoint_alarms
         self.checks += hooks.checks
         for each in hooks.queries:
             self.queries |= dict.fromkeys(
@@ -181,6 +187,10 @@ class HookRegistry:
     async def missing(self) -> list[objects.Finding]:
         """List the missing kernel objects that the reconciler does not write. Raises KernelError."""
         return [finding for missing in self._missing for finding in await missing()]
+
+    async def host_endpoint_alarms(self, id_: NetworkId, network: Network) -> list[Alarm]:
+        """List the problems that this host's own endpoint causes on such an overlay. Raises KernelError."""
+        return [alarm for predict in self._host_endpoint_alarms for alarm in await predict(id_, network)]
 
     def index(self, change: Change) -> None:
         """Update the features' lookup tables."""

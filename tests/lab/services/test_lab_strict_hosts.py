@@ -195,6 +195,31 @@ def test_a_reverse_path_filter_that_breaks_host_access_is_reported(
     assert host_gets_in() == [True, True]
 
 
+@pytest.mark.parametrize("case", ["encrypted", "forward hook", "without the mark", "br_netfilter"])
+def test_a_reverse_path_filter_that_would_drop_packets_refuses_attaching_the_host(
+    lab2, tunnels, site, new_network, undo, case
+):
+    host, lan = lab2.hosts[1], wires.lan_namespace(lab2.id)
+    set_br_netfilter(lab2, case == "br_netfilter")
+    network = new_network("--ipv6", *["--encrypted"] * (case == "encrypted"))
+    backend = site.backend(host, network)
+    undo.enter_context(closing(Server(lan, "lan")))
+    keys = "saddr . iif" if case == "without the mark" else "saddr . mark . iif"
+    firewall(
+        host,
+        "forward" if case == "forward hook" else "prerouting",
+        f"{DISCOVERY}; fib {keys} oif missing drop",
+    )
+    refused = host.meshctl("attach", network, "--host")
+    assert refused.returncode
+    assert "if this host is attached, the reverse-path filter in chain inet site" in refused.stderr
+    sh(host.ns, refused.stderr.partition("to allow that, run: ")[2])
+    undo.callback(host.meshctl, "detach", network, "--host")
+    host.json("attach", network, "--host")
+    assert [ask(backend.ns, ip, 8000)[0] for ip in LAN] == ["lan"] * 2
+    assert [ask(host.ns, ip, 8000)[0] for ip in backend.ips] == [backend.name] * 2
+
+
 def test_the_routes_back_to_clients_are_restored_and_end_with_the_published_port(lab2, site, new_network):
     def rules():
         return lab2.hosts[1].run("sh", "-c", "ip rule; ip -6 rule").stdout.count("fwmark")

@@ -1,4 +1,4 @@
-"""meshd beside Debian 13's firewalld and ufw: its warnings are true, and the commands that it prints work.
+"""meshd beside Debian's firewalld and ufw: its warnings are true, and the commands that it prints work.
 
 The firewall runs on a booted system that shares the network namespace of a lab's host."""
 
@@ -56,9 +56,14 @@ def network_flags() -> tuple[str, ...]:
 
 
 @pytest.fixture
-def site(tmp_path: Path, network_flags: tuple[str, ...]) -> Iterator[Site]:
-    """Two hosts with a container each. The first has both firewalls, switched off, and Debian 13's nft."""
-    root = base("firewalld", "ufw", release="trixie")
+def release() -> str:
+    return "trixie"
+
+
+@pytest.fixture
+def site(tmp_path: Path, network_flags: tuple[str, ...], release: str) -> Iterator[Site]:
+    """Two hosts with a container each. The first has the release's nft, and its firewalls, switched off."""
+    root = base("firewalld", "ufw", release=release)
     lab = Lab.up(2, tmp_path / "lab")
     shown = LABS / f"nft-{lab.id}"
     system = None
@@ -411,20 +416,51 @@ def test_an_attached_host_behind_its_firewall_with_the_guides_rules(site: Site, 
         all_ports_work(site, far)
 
 
+def follow_refusal(site: Site, *command: str) -> str:
+    """Run a command that firewalld's reverse-path filter stands in the way of. Run its remedy, and return that."""
+    refused = site.host.meshctl(*command)
+    assert refused.returncode
+    assert re.search(r"firewalld \(IPv6_rpfilter\) blocks .*; nothing was changed", refused.stderr)
+    assert all(gets_out(site))
+    remedy = re.search("to allow that, run: (.*)", refused.stderr)[1]
+    site.system.sh(remedy)
+    return remedy
+
+
 @pytest.mark.remedy("port-blocked")
-def test_firewalld_that_drops_ipv6_on_an_attached_hosts_encrypted_network_is_reported(site: Site) -> None:
+@pytest.mark.parametrize(("release", "value"), [("bookworm", "no"), ("trixie", "loose")])
+def test_commands_that_firewalld_would_make_drop_ipv6_are_refused_with_a_remedy(
+    site: Site, value: str
+) -> None:
+    def host_gets_in() -> bool:
+        return ":" in asked(site.host.ns, ("tcp", site.web.v6, 80), seconds=3)[0]
+
+    def restore_default() -> None:
+        site.system.sh("sed -i /^IPv6_rpfilter/d /etc/firewalld/firewalld.conf; firewall-cmd --reload")
+
+    attach_host = ("attach", "blue", "--host")
+    encrypt = ("network", "update", "blue", "--encrypted")
     set_br_netfilter(site.lab, False)
     start_firewalld(site, "firewall-cmd --permanent --zone=trusted --add-interface=mo+")
-    with wireguard.on_hosts(*site.lab.hosts), closing(Server(site.lab.lan, "lan")):
-        site.host.json("network", "create", "safe", "--ipv6", "--encrypted")
-        ns = site.lab.container("inner")
-        site.host.json("attach", "safe", "--netns", ns)
-        wait_for("the container to get out", lambda: answers(ns, LAN_V6, 8000), NOTICED_S)
-        site.host.json("attach", "safe", "--host")
-        assert answers(ns, LAN_V4, 8000)
-        assert not answers(ns, LAN_V6, 8000)
-        follow_advice_about(site, "firewalld (IPv6_rpfilter) blocks containers' packets from network safe")
-        wait_for("the container to get out again", lambda: answers(ns, LAN_V6, 8000), NOTICED_S)
+    with wireguard.on_hosts(*site.lab.hosts):
+        site.host.json(*attach_host)
+        assert f"IPv6_rpfilter={value}" in follow_refusal(site, *encrypt)
+        site.host.json(*encrypt)
+        assert all(gets_out(site))
+
+        restore_default()
+        assert not all(gets_out(site, seconds=0.5))
+        follow_advice_about(site, "firewalld (IPv6_rpfilter) blocks containers' packets from network blue")
+        assert all(gets_out(site))
+
+        for br_netfilter, needed in ((False, value), (True, "no")):
+            site.host.json("detach", "blue", "--host")
+            restore_default()
+            set_br_netfilter(site.lab, br_netfilter)
+            assert f"IPv6_rpfilter={needed}" in follow_refusal(site, *attach_host)
+            site.host.json(*attach_host)
+            assert all(gets_out(site))
+            assert host_gets_in()
 
 
 @pytest.mark.remedy("port-blocked")

@@ -17,13 +17,17 @@ from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
 from meshd.features.encryption.tunneltest import TunnelTester
+from meshd.features.endpoints.hostaccess import detach_lasting
+from meshd.features.endpoints.hostattach import HostAttachRequest, attach_host
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts.narrowpaths import PathMtuAdjuster
 from meshd.features.networks import cleartext
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
 from meshd.features.networks.update import NetworkUpdate, update_network
+from meshd.features.services.ports.blocked import BLOCKED
 from meshd.model import Kind
+from meshd.system.agent.hooks import Hooks
 from tests.support.applying import apply
 from tests.support.composehosts import MemoryClient
 from tests.support.publichosts import PUBLIC, move_to
@@ -57,6 +61,26 @@ async def encrypt(world):
 
 def encrypting(world):
     return [is_encrypted(host.networks[world.blue]) for host in world.hosts]
+
+
+async def test_firewall_that_would_drop_packets_on_an_attached_host_is_an_obstacle(world):
+    async def predict(_id, network):
+        alarms = [BLOCKED("this happens without encryption too")]
+        if is_encrypted(network):
+            alarms.append(BLOCKED("a filter blocks packets", remedy="loosen it"))
+        return alarms
+
+    ctx = world.hosts[2].features.endpoints.ctx
+    own = await attach_host(ctx, HostAttachRequest("blue"))
+    for host in world.hosts:
+        host.add_hooks(Hooks(host_endpoint_alarms=[predict]))
+    with pytest.raises(Unavailable, match="encrypted: on host3, with encryption, a filter blocks") as refused:
+        await encrypt(world)
+    assert refused.value.hint == "on host3, run: loosen it"
+    assert not any(encrypting(world))
+    await detach_lasting(ctx, own.id)
+    await encrypt(world)
+    assert all(encrypting(world))
 
 
 async def test_only_the_networks_hosts_must_be_alive_and_have_wireguard(world):

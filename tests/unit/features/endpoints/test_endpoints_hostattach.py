@@ -18,7 +18,9 @@ from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
+from meshd.features.services.ports.blocked import BLOCKED
 from meshd.model import text_ip
+from meshd.system.agent.hooks import Hooks
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.world import World, attach, free_counts
 
@@ -172,6 +174,21 @@ async def test_attached_host_keeps_the_network_from_being_removed():
     with pytest.raises(InUse, match="still attached to host2") as refused:
         await remove_network(one, "blue")
     assert refused.value.hint.endswith("meshctl detach blue --host")
+
+
+async def test_firewall_that_would_drop_packets_refuses_a_new_endpoint_and_is_warned_of_later():
+    async def predict(_id, network):
+        return [BLOCKED(f"a filter blocks {network.name}", "to allow that, run", remedy="loosen it")]
+
+    one, two = (await blue()).hosts
+    await join(two)
+    for host in (one, two):
+        host.add_hooks(Hooks(host_endpoint_alarms=[predict]))
+    with pytest.raises(Conflict, match="a filter blocks blue; nothing was changed") as refused:
+        await join(one)
+    assert refused.value.hint == "to allow that, run: loosen it"
+    assert not one.attachments
+    assert (await join(two)).warnings == ("a filter blocks blue; to allow that, run: loosen it",)
 
 
 async def test_network_with_a_client_is_refused():
