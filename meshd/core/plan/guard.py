@@ -40,11 +40,14 @@ def is_guarded(device: str) -> bool:
 
 def desired_filters(have: KernelObjects) -> dict[FilterAttachPoint, bytes]:
     """Return the filters for the devices and addresses that the kernel has."""
+    held: dict[str, list[bytes]] = {}
+    for each in have.addrs:
+        held.setdefault(each.dev, []).append(each.ip)
     filters = {}
     for name in filter(is_guarded, have.links):
         ingress, egress = _FROM_NETWORK, _INTO_NETWORK
         if name.startswith(names.HOST):
-            ips = sorted(each.ip for each in have.addrs if each.dev == name)
+            ips = sorted(held.get(name, ()))
             ingress = _host_device_program(ips, _DESTINATION)
             egress = _host_device_program(ips, _SOURCE)
         filters[FilterAttachPoint(name, "ingress", GUARD)] = ingress

@@ -21,7 +21,7 @@ from meshd.core.plan.elements import SetSpec, set_name_for_ip
 from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.store import Change
-from meshd.model import Endpoint, EndpointId, Kind, text_first
+from meshd.model import Endpoint, EndpointId, Kind, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 
@@ -73,12 +73,15 @@ class HostGuard:
         self.ruleset = Ruleset("host", _SETS, {"inet": _INET, "bridge": _BRIDGE})
         self._own: dict[EndpointId, Endpoint] = {}
         self._clients: dict[EndpointId, Endpoint] = {}  # those of all hosts
-        self._blocked: list[Endpoint] = []  # the clients on the networks to which this host is attached
+        self._blocked: dict[NetworkId, list[Endpoint]] = {}  # the clients where this host is attached
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the endpoints of this host and of clients."""
         yield Hooks(
-            index={Kind.ENDPOINT: self._index_endpoint, Kind.NETWORK: lambda _: self._update_elements()},
+            index={
+                Kind.ENDPOINT: self._index_endpoint,
+                Kind.NETWORK: lambda change: self._update_elements(change.key.id),
+            },
             rulesets=[self.ruleset],
             on_record={Kind.ENDPOINT: lambda _: self._update_alarm()},
             tasks=[self._report_at_start],
@@ -87,33 +90,36 @@ class HostGuard:
     def _index_endpoint(self, change: Change) -> None:
         id_ = change.key.id
         endpoint = change.body
-        changed = self._own.pop(id_, None) or self._clients.pop(id_, None)
+        before = self._own.pop(id_, None) or self._clients.pop(id_, None)
         if isinstance(endpoint, Endpoint):
             if kind_of(endpoint) is EndpointKind.CLIENT:
-                changed = self._clients[id_] = endpoint
+                self._clients[id_] = endpoint
             elif endpoint.host == self._cluster.me and kind_of(endpoint) is EndpointKind.HOST:
-                changed = self._own[id_] = endpoint
-        if changed:
-            self._update_elements()
+                self._own[id_] = endpoint
+        after = self._own.get(id_) or self._clients.get(id_)
+        for network in {each.network for each in (before, after) if each}:
+            self._update_elements(network)
 
-    def _update_elements(self) -> None:
+    def _update_elements(self, network: NetworkId) -> None:
+        cluster = self._cluster
         rules = self.ruleset
-        networks = self._cluster.networks
-        guarded = set()
+        self._blocked.pop(network, None)
         keys = []
-        for own in self._own.values():
+        for id_ in self._own.keys() & cluster.endpoints.at(network, cluster.me):
+            own = self._own[id_]
             for ip in own.ips:
                 keys.append(rules.key(set_name_for_ip("addresses", ip), ip))
-                devices = (names.bridge(own.network), own.ifname)
+                devices = (names.bridge(network), own.ifname)
                 keys += [rules.key(set_name_for_ip("inside", ip), device, ip) for device in devices]
-            if own.network not in networks or not networks[own.network].host_access:
-                guarded.add(own.network)
+            if network not in cluster.networks or not cluster.networks[network].host_access:
                 keys.append(rules.key("macs", own.mac))
                 keys += [rules.key(set_name_for_ip("own", ip), own.mac, ip) for ip in own.ips]
-        clients = self._clients.values() if guarded else ()
-        self._blocked = [each for each in clients if each.network in guarded]
-        keys += [rules.key(set_name_for_ip("clients", ip), ip) for each in self._blocked for ip in each.ips]
-        rules.put(None, dict.fromkeys(keys, b""))
+                if clients := [each for each in self._clients.values() if each.network == network]:
+                    self._blocked[network] = clients
+                    keys += [
+                        rules.key(set_name_for_ip("clients", ip), ip) for each in clients for ip in each.ips
+                    ]
+        rules.put(network, dict.fromkeys(keys, b""))
 
     async def _report_at_start(self) -> None:
         self._update_alarm()
@@ -124,9 +130,9 @@ class HostGuard:
         if not (blocked := self._blocked):
             cluster.alarms.clear(ALARM)
             return
-        network = min(each.network for each in blocked)
+        network = min(blocked)
         name = cluster.network_name(network)
-        clients = sorted(each.name for each in blocked if each.network == network)
+        clients = sorted(each.name for each in blocked[network])
         summary = (
             f"this host is attached to network {name}, which also has WireGuard clients "
             f"({text_first(clients, CLIENTS_NAMED)}); meshd's firewall keeps them from this host"

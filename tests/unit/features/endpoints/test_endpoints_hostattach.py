@@ -191,6 +191,19 @@ async def test_firewall_that_would_drop_packets_refuses_a_new_endpoint_and_is_wa
     assert (await join(two)).warnings == ("a filter blocks blue; to allow that, run: loosen it",)
 
 
+async def test_guard_builds_only_the_changed_networks_elements(monkeypatch):
+    (one,) = World(1).hosts
+    rules = one.features.endpoints.host_guard.ruleset
+    built = []
+    key = rules.key
+    monkeypatch.setattr(rules, "key", lambda *fields: built.append(fields) or key(*fields))
+    for number in range(5):
+        await create_network(one, NetworkRequest(f"net{number}"))
+        await join(one, f"net{number}")
+    assert len(built) <= 2 * len(rules.wanted())
+    assert sum(each.set == "macs" for each in rules.wanted()) == 5
+
+
 async def test_network_with_a_client_is_refused():
     one, two = (await blue()).hosts
     await attach(one, AttachRequest("blue", Netns(1), CLIENT_IFNAME, "laptop"))
