@@ -74,7 +74,8 @@ def missing_resolver_step(servers: list[str], domains: list[str]) -> tuple[str, 
         address = names.NAME_SERVERS[0]
         advice = (
             f"make its local resolver forward {DOMAIN} to {address}, port {names.NAME_PORT}; for dnsmasq, "
-            f"add server=/{DOMAIN}/{address}#{names.NAME_PORT} to /etc/dnsmasq.conf and restart it"
+            f"add server=/{DOMAIN}/{address}#{names.NAME_PORT} to /etc/dnsmasq.conf and restart it; "
+            "NetworkManager's dnsmasq reads the files in /etc/NetworkManager/dnsmasq.d instead"
         )
         return advice, ""
     # systemd-resolved replaces /etc/resolv.conf without adopting its contents, so save those first.

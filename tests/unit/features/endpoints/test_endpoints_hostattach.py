@@ -255,6 +255,7 @@ async def test_listening_ports_are_those_that_the_endpoints_address_reaches():
             "does not ask meshd meshctl dns host",
         ),  # a wildcard
         (None, "nameserver 127.0.0.1", "warn", "server=/mesh.internal/169.254.53.53#7953"),
+        (None, "nameserver 127.0.0.1", "warn", "/etc/NetworkManager/dnsmasq.d"),
         (None, "nameserver 192.0.2.1\nnameserver ::2\nsearch lan", "warn", "'DNS=192.0.2.1 ::2' Domains=lan"),
     ],
 )
