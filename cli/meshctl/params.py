@@ -144,10 +144,10 @@ def _parse_cidr(value: str) -> str:
 
 
 def _parse_mac(value: str) -> str:
-    """Return a unicast MAC address in lower case."""
-    if not MAC_ADDRESS.fullmatch(value):
+    """Return a unicast MAC address in lower case, with colons. Windows prints hyphens instead."""
+    mac = value.lower().replace("-", ":")
+    if not MAC_ADDRESS.fullmatch(mac):
         raise ValueError(f"{value!r} is not an Ethernet address, e.g. 02:42:0a:01:00:05")
-    mac = value.lower()
     if int(mac[:2], 16) & 1 or mac == "00:00:00:00:00:00":
         raise ValueError(f"{value!r} is not a valid interface address: it is multicast or all zero")
     return mac

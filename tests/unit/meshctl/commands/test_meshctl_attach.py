@@ -207,7 +207,7 @@ def test_the_daemon_is_told_which_namespace_it_is_and_what_is_wanted(daemon, mes
         "--ip",
         "10.1.0.2",
         "--mac",
-        MAC.upper(),
+        MAC.upper().replace(":", "-"),
         "--ifname",
         "net1",
         "--publish",
