@@ -257,6 +257,10 @@ def find_other_hosts(session: Session) -> tuple[list[Record], list[Record]]:
     """Return the other members that are placed or have containers, and those that were placed last time."""
     now = survey.query_hosts(session.client, session.project.name)
     placed = session.placement.all_hosts()
+    if (
+        placed - now.hosts.keys()
+    ):  # a setting below [services] looks like a service, and its value like a host
+        require_known_names("the placement", "service", session.placement.services, session.project.services)
     require_known_names("the placement", "host", [*placed, *session.placement.ssh], now.hosts)
     for host, why in now.silent().items():
         if host not in placed and (services := now.hosts[host]["last_services"]):

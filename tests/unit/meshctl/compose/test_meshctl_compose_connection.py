@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshctl.compose.deploy import steps
+from meshctl.compose.model.placement import Placement
 from meshctl.compose.remote import hosts, session, ssh
 from meshctl.compose.remote.connection import Connection, Terminal, check_on_each
 from meshctl.errors import Failed, Unreachable
@@ -187,3 +188,20 @@ def test_a_refusal_names_the_first_host_unless_all_give_it(reasons, expected):
     connections = [SimpleNamespace(name=f"host{n}", reason=each) for n, each in enumerate(reasons, 1)]
     with pytest.raises(Failed, match=f"^{expected}$"):
         check_on_each(reversed(connections), check)
+
+
+@pytest.mark.parametrize(
+    ("services", "said"),
+    [
+        ({"copy": ("./caddy",)}, "move the setting copy to the top"),
+        ({"copy": "./caddy"}, "move the setting copy to the top"),
+        ({"data": "hots1"}, "did you mean host1"),  # this project has a service with a setting's name
+    ],
+)
+def test_setting_below_services_is_not_taken_for_a_host(monkeypatch, services, said):
+    monkeypatch.setattr(hosts.survey, "query_hosts", lambda *_: SimpleNamespace(hosts={"host1": {}}))
+    project = SimpleNamespace(name="shop", services={"data": {}})
+    origin = SimpleNamespace(client=None, project=project, placement=Placement("host1", services=services))
+    with pytest.raises(Failed) as refused:
+        hosts.find_other_hosts(origin)
+    assert said in refused.value.hint
