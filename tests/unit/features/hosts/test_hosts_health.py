@@ -13,6 +13,7 @@ from meshd.features.hosts import health, mtuwatch, vm_snapshot
 from meshd.features.hosts.health import STATUS_S, systemd_status_line, update_status_line
 from meshd.features.networks.networks import create_network
 from meshd.model import Network, Rank, Subnet
+from meshd.system.kernel.host import sysctls
 from tests.support.world import World, attach
 
 
@@ -108,7 +109,21 @@ async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(
     assert renewed == [first, 1, later, 61, later, 121]
 
 
-async def test_health_has_a_line_from_each_source():
+async def test_forwarding_that_was_turned_on_since_the_last_reading_is_not_reported(monkeypatch, tmp_path):
+    monkeypatch.setattr(sysctls, "ROOT", tmp_path)
+    (host,) = World(1).hosts
+    await create_network(host, NetworkRequest("six", subnets=("fd00:1::/64",)))
+    await attach(host, AttachRequest("six", Netns(1)))
+    host.forwarding = ForwardingSettings(v4=True, v6=False)
+    switch = tmp_path / "net/ipv6/conf/all/forwarding"
+    switch.parent.mkdir(parents=True)
+    for value, alarms in (("0", 1), ("1", 0)):
+        switch.write_text(value)
+        assert len(health.health(host, host.features.hosts.mtu_watch)) == alarms
+
+
+async def test_health_has_a_line_from_each_source(monkeypatch, tmp_path):
+    monkeypatch.setattr(sysctls, "ROOT", tmp_path)
     host, other = World(2).hosts
     for cookie, (name, subnet) in enumerate(
         {"four": "10.1.0.0/24", "six": "fd00:1::/64", "gone": "10.2.0.0/24"}.items(), 1
