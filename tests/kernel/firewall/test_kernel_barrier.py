@@ -170,3 +170,16 @@ def test_only_another_programs_filter_makes_a_guarded_bridge_a_suspect_in_a_trac
     assert not is_suspect()
     site.netns.run("tc", "filter", "add", "dev", BRIDGE, "egress", "bpf", "da", "bytecode", "1,6 0 0 2")
     assert is_suspect()
+
+
+def test_barrier_is_a_suspect_in_a_trace_only_if_it_has_dropped_packets(site):
+    def is_suspect():
+        found = site.netns.call(lambda: survey({"port": PORT}, {}, DropCounters({}, {}, {qdisc: 0})))
+        return found.devices["port"].filters
+
+    qdisc = (site.netns.call(socket.if_nametoindex, PORT), "clsact", "clsact")
+    site.netns.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")  # or its multicast would be dropped
+    site.write({INGRESS: b""})
+    assert not is_suspect()
+    assert not site.leaves(PORT)
+    assert is_suspect()

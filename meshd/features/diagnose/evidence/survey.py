@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from meshd.core.plan import guard
+from meshd.core.plan.names import looks_like_meshd_device
 from meshd.features.diagnose.evidence import routing
 from meshd.features.diagnose.facts import Device, Qdisc, Route, Rule, Survey
 from meshd.system.kernel.firewall import legacy, tcfilters
@@ -77,8 +78,12 @@ def survey(
         for role, name in devices.items():
             if name and (seen := _get_link_or_none(ip, ifname=name)) is not None:
                 # The network guard drops no packet that the firewall has passed, so it is no suspect.
-                if guard.is_guarded(name) and not tcfilters.has_foreign_filters(link, seen["index"]):
-                    drops.pop((seen["index"], "clsact", "clsact"), None)
+                # Nor are meshd's other filters, unless they have just dropped packets.
+                qdisc = (seen["index"], "clsact", "clsact")
+                is_idle = looks_like_meshd_device(name) and not drops.get(qdisc)
+                is_harmless = guard.is_guarded(name) or is_idle
+                if is_harmless and not tcfilters.has_foreign_filters(link, seen["index"]):
+                    drops.pop(qdisc, None)
                 found[role] = _describe_device(seen, held, drops)
                 nsid = seen.get("IFLA_LINK_NETNSID")
                 if role.startswith("port ") and nsid is not None:
