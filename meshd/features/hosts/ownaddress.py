@@ -167,14 +167,18 @@ class OwnAddressWatch:
         self._lost_at: float | None = None
         self._used: set[str] = set()  # the devices that have an address or carry the underlay, or may by now
 
-    def changed(self, event: ForeignDevicesChanged) -> None:
+    def changed(self) -> None:
+        """Check the underlay soon."""
+        self._wake.set()
+
+    def device_changed(self, event: ForeignDevicesChanged) -> None:
         """Check the underlay soon, unless the change is to a tap or veth that the host does not use.
 
         A check reads all devices, and each guest that starts causes several such events.
         """
         if not event.of_tap or event.device in self._used:
             self._used.add(event.device)
-            self._wake.set()
+            self.changed()
 
     async def run(self) -> None:
         """Check the underlay now, after every change and every UNDERLAY_CHECK_S, for ever.

@@ -21,7 +21,6 @@ from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.features.hosts.ownaddress import OwnAddressWatch
 from meshd.features.hosts.seeds import Parsed, Seeds, parse_all
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.process import log as logging
 from meshd.system.storage import files, founding
 
@@ -144,7 +143,7 @@ async def reload(
     cluster.gossip.pump()
     cluster.use(settings)
     expiry.check()
-    own_address.changed(ForeignDevicesChanged())
+    own_address.changed()
     text = ", ".join(
         f"{c.key} ({_format_setting_value(c.before)} now, {_format_setting_value(c.after)} after the restart)"
         for c in restart

@@ -46,7 +46,7 @@ async def test_a_look_that_takes_long_is_not_taken_for_each_of_many_events(autoj
     async with trio.open_nursery() as nursery:
         nursery.start_soon(own.run)
         for _ in range(1000):
-            own.changed(ForeignDevicesChanged())
+            own.changed()
             await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
     assert 5 < len(looks) < 12
@@ -64,7 +64,7 @@ async def test_without_an_address_the_host_looks_every_second_and_else_seldom(au
         nursery.start_soon(own.run)
         for lost, expected in ((False, 2), (True, 60)):
             host.alarms.update(ownaddress.ALARM, ownaddress.ALARM("lost") if lost else None)
-            own.changed(ForeignDevicesChanged())
+            own.changed()
             await trio.sleep(1)
             looks.clear()
             await trio.sleep(60)
@@ -95,7 +95,7 @@ async def test_a_card_that_loses_its_address_again_is_waited_for_again(monkeypat
         for _ in range(2):
             there = None
             waited.clear()
-            own.changed(ForeignDevicesChanged())
+            own.changed()
             await trio.sleep(CARD_WAIT_S / 2)
             assert waited
             assert not any(waited)
@@ -130,7 +130,7 @@ async def test_change_of_a_tap_causes_a_look_only_if_the_host_uses_it(monkeypatc
         ("eth9", False, True),
     ):
         own._wake = trio.Event()
-        own.changed(ForeignDevicesChanged(device, of_tap))
+        own.device_changed(ForeignDevicesChanged(device, of_tap))
         assert own._wake.is_set() == is_due, device
 
 
@@ -368,7 +368,7 @@ async def test_a_slow_look_is_followed_by_a_long_rest_which_a_change_ends_once_i
     await trio.sleep(10)
     nursery.start_soon(follower.own.run)
     await trio.sleep_until(600)
-    follower.own.changed(ForeignDevicesChanged())
+    follower.own.changed()
     await trio.sleep(10)
     assert looks == [10, 512.5, 600.02]
 

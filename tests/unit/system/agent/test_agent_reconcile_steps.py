@@ -51,7 +51,7 @@ class TunnelRig(Rig):
             report=reporting(
                 KernelRepaired=self.repairs.append,
                 ContestedObjectsChanged=self.fights.append,
-                ForeignDevicesChanged=lambda _: self.told.append("others"),
+                ForeignDevicesChanged=lambda *_: self.told.append("others"),
                 AuxiliaryObjectsRepaired=self.told.append,
             ),
         )
