@@ -27,7 +27,8 @@ PID_FILES = Path("/run/libvirt/qemu")
 OURS = "{urn:meshd}"
 OPTIONS = f"metadata/{OURS}guest/*"
 METADATA = "<guest xmlns='urn:meshd'><attach network='NETWORK'>OPTIONS</attach></guest>"
-FROM_LIBVIRT = ("tap", "takeover", "mac", "netns", "pid", "host", "ifname")
+FROM_LIBVIRT = ("tap", "takeover", "restored", "machine", "mac", "netns", "pid", "host", "ifname")
+LOADS_STATE = {b"-incoming", b"-loadvm"}  # QEMU's options for a guest that has run before
 ENDPOINT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")  # the daemon's rule
 # The elements of an interface that libvirt or QEMU carry out, whatever the tap is connected to.
 HONOURED = {
@@ -105,7 +106,7 @@ def _run_operation(ctx: click.Context, operation: str, hook: Path, domain: ET.El
         migrating.touch()
         return
     # An offline migration also leaves the file, but the guest then boots. That shows only once QEMU runs.
-    takeover = migrating.exists() and (operation == "prepare" or _is_loading_state(name))
+    takeover = migrating.exists() and (operation == "prepare" or b"-incoming" in _qemu_arguments(name))
     for what, hint in mistakes:
         if not takeover:
             where = "change the XML with virsh edit, or for a saved guest with virsh managedsave-edit"
@@ -124,7 +125,10 @@ def _run_operation(ctx: click.Context, operation: str, hook: Path, domain: ET.El
                 link.symlink_to(hook)
                 link.replace(SCRIPTS / each.network)
             else:
-                call.params.update(tap=each.tap, mac=each.mac, takeover=takeover)
+                restored = not takeover and not LOADS_STATE.isdisjoint(_qemu_arguments(name))
+                call.params.update(
+                    tap=each.tap, mac=each.mac, takeover=takeover, restored=restored, machine=uuid
+                )
                 attach.invoke(call)
 
 
@@ -199,7 +203,6 @@ def _attribute(parent: ET.Element, tag: str, name: str) -> str:
     return next((each.get(name, "") for each in parent.iterfind(tag)), "")
 
 
-def _is_loading_state(name: str) -> bool:
-    """Return whether a guest's QEMU waits for the state of a guest that has run before."""
+def _qemu_arguments(name: str) -> list[bytes]:
     pid = int((PID_FILES / f"{name}.pid").read_text())
-    return b"-incoming" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+    return Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")

@@ -25,7 +25,7 @@ from meshd.core.state.networks.allowed import FORWARDING, effective_permissions
 from meshd.core.state.networks.vips import packed_vips
 from meshd.core.state.readiness import InterfaceState
 from meshd.core.state.store import Change
-from meshd.errors import KernelError, NotFound
+from meshd.errors import KernelError, MeshdError, NotFound
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach_all_nowait
@@ -102,6 +102,7 @@ class GuestKeeper:
                 KernelRepaired: lambda _: self._sync_soon(self._guests),  # a port may be new
             },
             tasks=[self._sync_at_start],
+            on_stop=[self._sync_at_stop],
             jobs=[
                 PeriodicJob(lambda: self._sync_soon(self._guests), every_s=CHECK_S),
                 PeriodicJob(lambda: self._sync_soon(self._unrecorded), needs_sync=True),
@@ -148,6 +149,13 @@ class GuestKeeper:
 
     async def _sync_at_start(self) -> None:
         self._sync_soon(self._guests)
+
+    async def _sync_at_stop(self) -> None:
+        """Release the guests that have just shut down with this host, so that they can start elsewhere."""
+        try:
+            await self.sync(self._guests)
+        except MeshdError as error:
+            log.warning("guests that have ended were not released", error=error.what)
 
     async def _sync_due(self) -> None:
         due = [*self._due]

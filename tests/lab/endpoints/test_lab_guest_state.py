@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from meshctl.client import Client
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshd.features.guests.monitor import EVERY_S
@@ -110,3 +111,20 @@ def test_copy_that_started_in_a_partition_is_reported_and_the_other_keeps_its_ad
     guest.stop(two)
     assert guest.restore(two)["ips"] == guest.endpoint["ips"]
     wait_for("the guest", SETTLE_S, lambda: answers(web.ns, guest.v4, 8000))
+
+
+@long
+def test_guests_that_end_just_before_their_daemon_stops_are_released(operator):
+    one, two = operator.hosts(2)
+    taps = [f"tap{number}" for number in range(100)]
+    wires.batch(
+        one.ns, [line for tap in taps for line in (f"tuntap add {tap} mode tap", f"link set {tap} group 7")]
+    )
+    for number, tap in enumerate(taps):
+        Client(str(one.socket)).post(
+            "guests", body={"network": "blue", "tap": tap, "mac": f"52:54:00:01:00:{number:02x}"}
+        )
+    wait_for("the endpoints", SETTLE_S, lambda: len(two.get("endpoints")) == len(taps))
+    wires.batch(one.ns, ["link delete group 7"])
+    one.stop()
+    wait_for("the endpoints' end", SETTLE_S, lambda: two.get("endpoints") == [])

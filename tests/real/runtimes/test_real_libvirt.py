@@ -39,6 +39,7 @@ RESTART, QEMU = manual.example(GUIDE, "try-restart"), manual.example(GUIDE, "qem
 INTERFACE, METADATA = manual.example(GUIDE, "<interface"), manual.example(GUIDE, "<metadata")
 SYSTEM = f"-display none -kernel {libvirt.KERNEL} -initrd {libvirt.INITRD} -append '{libvirt.ARGUMENTS}'"
 QEMU_LINE = QEMU.replace("-drive file=vm2.qcow2", SYSTEM).strip()
+IPV6_OPTION, IPV6_IN_GUEST = manual.example(GUIDE, "--ip fd00"), manual.example(GUIDE, "ip address add")
 QEMU_UNIT = manual.example(GUIDE, "ExecStopPost")
 NOTE = manual.page("docs/internals/libvirt.md")
 HOT_PLUGGED = manual.example(NOTE, "managed='no'")
@@ -204,6 +205,79 @@ def test_guest_gets_its_configuration_and_keeps_its_address_over_restarts(lan, s
     wait_for("the guest", lambda: "vm1" in running(first), GUEST_S)
     assert inside(web, ip, "echo up") == "up\n"
     assert "all is well" in first.sh("meshctl status")
+
+
+def test_saved_guest_is_restored_on_another_host_only_with_its_address(lan, stack):
+    first, second, third = lan.hosts
+    web = container(stack, lan)
+    libvirt.define(first, "vm1", INTERFACE)
+    first.sh(START)
+    ip = address(first, "vm1")
+    inside(web, ip, "touch /in-memory")
+    first.sh("virsh save vm1 /root/vm1.saved")
+    second.put(first.root / "root/vm1.saved", "/root/vm1.saved")
+    wait_for("the endpoint's end", lambda: not endpoint(third, "vm1"), UNIT_S)
+
+    third.sh(f"meshctl attach vms --host --ip {ip}")
+    stack.callback(third.sh, "meshctl detach vms --host")
+    assert (
+        f"cannot keep its address {ip}"
+        in second.run("virsh", "restore", "/root/vm1.saved", check=False).stderr
+    )
+    assert running(second) == set()
+    third.sh("meshctl detach vms --host")
+    second.sh("virsh restore /root/vm1.saved")
+    assert inside(web, ip, "ls /in-memory") == "/in-memory\n"
+    assert "all is well" in second.sh("meshctl status")
+
+
+def test_name_of_a_guest_has_an_ipv6_address_only_if_the_user_sets_one(lan, stack):
+    first, second, _ = lan.hosts
+    first.sh("meshctl network create dual --subnet 10.77.0.0/24 --subnet fd00:1::/64")
+    wait_for("the network", lambda: all(knows(host, "dual") for host in lan.hosts), UNIT_S)
+    web = container(stack, lan, "dual")
+    interface = INTERFACE.replace("vms", "dual")
+    libvirt.define(first, "vm1", interface)
+    options = f"<metadata><guest xmlns='urn:meshd'>{IPV6_OPTION.replace('vms', 'dual')}</guest></metadata>"
+    libvirt.define(first, "vm2", interface, options)
+    first.sh(f"{START}; virsh start vm2")
+    inside(web, address(first, "vm1"), "true")
+    inside(web, address(first, "vm2"), IPV6_IN_GUEST.strip())
+    assert f"({address(first, 'vm1')})" in second.sh(PING.replace("vms", "dual"))
+    wait_for(
+        "IPv6",
+        lambda: "fd00:1::100" in second.sh(PING.replace("vms", "dual").replace("vm1", "vm2"), check=False),
+        UNIT_S,
+    )
+    with sockets.connect(web, "fd00:1::100", libvirt.ECHO_PORT, seconds=UNIT_S) as connection:
+        assert echoes(connection)
+
+
+def test_guest_resolves_the_names_of_both_its_networks_and_its_namesake_does_not(lan, stack):
+    first = lan.hosts[0]
+    first.sh("meshctl network create back --internal; meshctl attach back --host --name db")
+    stack.callback(first.sh, "meshctl detach back --host")
+    web = container(stack, lan)
+    names = "".join(f"<attach network='{network}'>--name vm</attach>" for network in ("vms", "back"))
+    libvirt.define(
+        first,
+        "both",
+        INTERFACE + INTERFACE.replace("vms", "back"),
+        f"<metadata><guest xmlns='urn:meshd'>{names}</guest></metadata>",
+    )
+    libvirt.define(first, "single", INTERFACE, METADATA.replace("--label role=db --alias db", "--name vm"))
+    resolved, known = {}, set()
+    for name in ("both", "single"):
+        first.sh(f"virsh start {name}")
+        (ip,) = {
+            each["ips"][0]
+            for each in ask(first, "endpoint", "ls")
+            if (each["name"], each["network"]) == ("vm", "vms")
+        } - known
+        known.add(ip)
+        script = "for name in web db; do nslookup -type=a $name.mesh.internal >/dev/null && echo $name; done"
+        resolved[name] = inside(web, ip.partition("/")[0], script).split()
+    assert resolved == {"both": ["web", "db"], "single": ["web"]}
 
 
 def test_guest_never_runs_with_a_tap_that_leads_into_the_host(lan, stack):

@@ -154,7 +154,7 @@ def test_other_guest_is_never_refused(run):
 def test_mistake_is_only_logged_in_a_live_migration(run, monkeypatch, is_live):
     logged = []
     monkeypatch.setattr(libvirt.syslog, "syslog", lambda _, line: logged.append(line))
-    monkeypatch.setattr(libvirt, "_is_loading_state", lambda _: is_live)
+    monkeypatch.setattr(libvirt, "_qemu_arguments", lambda _: [b"-incoming"] * is_live)
     xml = domain(line="", options=ATTACH)
     statuses = [run(xml, operation).exit_code for operation in ("migrate", "prepare", "started")]
     assert statuses == [0, 0, 0 if is_live else libvirt.Refused.exit_status]
