@@ -1,7 +1,7 @@
 """Chooses a guest's addresses, so that it keeps its first one on whichever host it starts.
 
 A guest that resumes from a saved state never asks for its address again. So a gossiped record names the guest
-that had each address last. There is one record per address and not per guest, which bounds their number.
+that had each address last. There is one record per address, not per guest, so a subnet's size bounds them.
 The record reserves nothing: the address's owner must grant it like any other.
 
 meshd cannot configure IPv6 in a guest, and callers would wait for an address that it lacks. So a guest with
@@ -9,12 +9,12 @@ IPv4 gets an IPv6 address only on request.
 """
 
 import hashlib
+import re
 from collections.abc import Hashable, Iterable, Iterator
 from functools import partial
 
-import structlog
-
 from meshd import shell
+from meshd.core.plan import names
 from meshd.core.state.addresses.singles import Allocation, index_or_hash
 from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.indexed import IndexedDict
@@ -39,12 +39,13 @@ from meshd.model import (
 )
 from meshd.system.agent.hooks import Hooks
 
-log = structlog.get_logger("meshd.guests")
+_GENERATED_NAME = re.compile(f"ep-[0-9a-f]{{{names.NAME_HEX}}}")
 
 
 def guest_identity(mac: bytes, name: str) -> ContainerRef:
     """Return the identity by which a restarted guest gets its address back. A clone has another name."""
-    return ContainerRef("guest", f"{text_mac(mac)} {name}", restartable=True)
+    given = "" if _GENERATED_NAME.fullmatch(name) else name  # a migration passes such a name on
+    return ContainerRef("guest", f"{text_mac(mac)} {given}", restartable=True)
 
 
 class GuestAddresses(IndexedDict[bytes, GuestAddress]):
@@ -78,11 +79,20 @@ class GuestAddresses(IndexedDict[bytes, GuestAddress]):
         return item.version.incarnation if item else 0
 
     def _last_addresses(self, network: NetworkId, guest: ContainerRef) -> tuple[bytes, ...]:
-        """Return the addresses that a guest had last. On a `bridge` network, only this host knows them."""
-        found = self._records_of(network, guest) or self._ctx.former_addresses.of(
-            network, guest, GUEST_IFNAME
-        )
-        return found[0].ips if found else ()
+        """Return the addresses that a guest had last, or none if another guest has had them since."""
+        if records := self._records_of(network, guest):
+            return records[0].ips
+        # There are no records for a `bridge` network, or for a guest that last ran under 0.2.2314.
+        for former in self._ctx.former_addresses.of(network, guest, GUEST_IFNAME):
+            if self._cluster.store.get(Kind.GUEST_ADDRESS, _record_id(network, former.ips)) is None:
+                return former.ips
+        return ()
+
+    def identify(self, adopted: Endpoint) -> ContainerRef:
+        """Return the identity of an adopted guest, whose rebuilt endpoint may lack its name."""
+        record = self.get(_record_id(adopted.network, adopted.ips))
+        mac, _, name = record.guest.partition(" ") if record else ("", "", "")
+        return guest_identity(adopted.mac, name if mac == text_mac(adopted.mac) else adopted.name)
 
     async def remember(self, guests: Iterable[tuple[ContainerRef, Endpoint]]) -> None:
         """Record the addresses of local guests, where that is not done yet. Raises Unavailable (disk)."""
@@ -93,8 +103,10 @@ class GuestAddresses(IndexedDict[bytes, GuestAddress]):
             known = self._records_of(endpoint.network, guest)
             if known != [wanted] and cluster.store.get(Kind.NETWORK, endpoint.network) is not None:
                 for each in known:
-                    changed.setdefault(_record_id(each), GuestAddress(each.network, each.ips, ""))
-                changed[_record_id(wanted)] = wanted
+                    changed.setdefault(
+                        _record_id(each.network, each.ips), GuestAddress(each.network, each.ips, "")
+                    )
+                changed[_record_id(wanted.network, wanted.ips)] = wanted
         if changed:
             await cluster.writer.commit([self._item(id_, body) for id_, body in changed.items()])
 
@@ -118,25 +130,29 @@ class GuestAddresses(IndexedDict[bytes, GuestAddress]):
         layout = recipient.layout
         lengths = {*map(len, requested)}
         last = self._last_addresses(recipient.network.id, guest)
+        warnings = []
         if not restored:
+            if last[1:] and len(last[1]) not in lengths:
+                ipv6 = text_ip(last[1])
+                warnings.append(
+                    f"the guest no longer has the address {ipv6}; if it uses it, pass --ip {ipv6}"
+                )
             last = tuple(ip for ip in last[:1] if is_auto_assignable(layout, index_or_hash(layout, ip)))
         elif not last and min(each.prefix.max_prefixlen // 8 for each in layout.subnets) not in lengths:
             what = f"the restored guest's address on network {layout.name} is unknown, or is another guest's"
             raise Conflict(f"{what}; nothing was changed", "give its address with --ip, or boot it instead")
-        warnings: tuple[str, ...] = ()
         if kept := tuple(ip for ip in last if len(ip) not in lengths):
             try:
                 wanted = tuple(sorted(kept + requested, key=len))
-                return ChosenAddresses(await self._allocate(recipient, wanted), is_fixed=True)
+                return ChosenAddresses(await self._allocate(recipient, wanted), True, tuple(warnings))
             except (BadRequest, Conflict, Unavailable) as error:
-                what = f"the guest cannot keep its address {text_ip(kept[0])}: {error.what}"
+                what = f"the guest cannot keep its address {text_ip(kept[0])}: {error.cause}"
                 if restored:
                     raise Conflict(
                         f"{what}; nothing was changed", _restore_hint(recipient, kept[0])
                     ) from None
-                log.warning("a guest gets a new address", guest=guest.id, why=error.what)
-                warnings = (what,)
-        return ChosenAddresses(await self._allocate(recipient, requested), bool(requested), warnings)
+                warnings.append(what)
+        return ChosenAddresses(await self._allocate(recipient, requested), bool(requested), tuple(warnings))
 
     async def _allocate(self, recipient: AddressRecipient, wanted: tuple[bytes, ...]) -> Allocation:
         has_ipv6 = any(len(ip) == 16 for ip in wanted)
@@ -155,5 +171,5 @@ def _restore_hint(recipient: AddressRecipient, ip: bytes) -> str:
     return hint
 
 
-def _record_id(record: GuestAddress) -> bytes:
-    return hashlib.blake2b(record.network + record.ips[0], digest_size=ID_BYTES).digest()
+def _record_id(network: NetworkId, ips: tuple[bytes, ...]) -> bytes:
+    return hashlib.blake2b(network + ips[0], digest_size=ID_BYTES).digest()

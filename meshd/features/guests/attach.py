@@ -4,6 +4,7 @@ from functools import partial
 from typing import Annotated
 
 import msgspec
+import structlog
 import trio
 
 from meshd.core.plan.endpoint_kinds import EndpointKind
@@ -11,18 +12,21 @@ from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.core.state.readiness import InterfaceState
 from meshd.errors import BadRequest, Conflict, InUse, NotFound
-from meshd.features.endpoints import request
+from meshd.features.endpoints import amend, request
 from meshd.features.endpoints.attach import OTHER_MAC, attach
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest, RequestingContainer
 from meshd.features.guests.addresses import guest_identity
-from meshd.features.guests.keeper import MACHINE_PREFIX, GuestKeeper
+from meshd.features.guests.keeper import GuestKeeper
 from meshd.features.networks import networks
 from meshd.model import UNKNOWN_NETNS, Item
 from meshd.system.kernel.devices.taps import Tap
 
+log = structlog.get_logger("meshd.guests")
+
+MACHINE_PREFIX = "guest:"  # of ``Attachment.netns_path``
 SAME_MAC = "if this guest is a copy, give it another MAC; if it is migrating to this host, use --takeover"
 
 
@@ -59,9 +63,15 @@ async def check_request(body: GuestRequest, network: Item) -> CheckedRequest:
     own = ("tap", "takeover", "restored", "machine")
     shared = {key: getattr(body, key) for key in body.__struct_fields__ if key not in own}
     netns = request.Netns(UNKNOWN_NETNS, path=MACHINE_PREFIX + body.machine if body.machine else "")
-    return await request.check(
-        request.AttachRequest(netns=netns, ifname=GUEST_IFNAME, **shared), EndpointKind.GUEST
-    )
+    converted = request.AttachRequest(netns=netns, ifname=GUEST_IFNAME, **shared)
+    checked = await request.check(converted, EndpointKind.GUEST)
+    may_have_ipv6 = body.takeover or body.restored or any(":" in ip for ip in body.ips)
+    if not may_have_ipv6 and any(":" not in subnet.cidr for subnet in facts.subnets):
+        for port in checked.published:
+            if port.family == 6:
+                what = f"published: {port}: the guest has no IPv6 address; nothing was changed"
+                raise BadRequest(what, "give it one with --ip, or publish the port on IPv4")
+    return checked
 
 
 async def attach_guest(
@@ -91,7 +101,11 @@ async def attach_guest(
     except InUse as error:
         error.hint = error.hint.replace(OTHER_MAC, SAME_MAC)
         raise
-    if wanted.netns.path not in ("", found.attachment.netns_path):
+    for warning in found.warnings:  # libvirt shows nothing of a hook that succeeds
+        log.warning("guest attached", name=found.endpoint.name, warning=warning)
+    if not found.attachment.netns_path:  # it was adopted, or attached by 0.2.2314
+        await amend.update_attachment(cluster, found.id, netns_path=path)
+    elif wanted.netns.path not in ("", found.attachment.netns_path):
         machine = found.attachment.netns_path.removeprefix(MACHINE_PREFIX)
         raise Conflict(f"this tap is already attached, as part of machine {machine}", "detach it first")
     try:

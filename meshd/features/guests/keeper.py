@@ -30,7 +30,7 @@ from meshd.features.endpoints import amend
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach_all_nowait
 from meshd.features.guests import rules
-from meshd.features.guests.addresses import GuestAddresses, guest_identity
+from meshd.features.guests.addresses import GuestAddresses
 from meshd.features.guests.index import GuestIndex
 from meshd.features.guests.sourcecheck import own_frames_program
 from meshd.features.services.trust import state_is_current
@@ -51,7 +51,6 @@ log = structlog.get_logger("meshd.guests")
 CUT_OFF = AlarmKind("guest-cut-off", check="guests")
 CHECK_S = 30.0  # for the changes that cause no event
 CHECKED_TOGETHER = 8  # an attach may have to wait for so many other guests
-MACHINE_PREFIX = "guest:"  # of ``Attachment.netns_path``
 
 
 class _Wanted(NamedTuple):
@@ -102,7 +101,8 @@ class GuestKeeper:
                 KernelRepaired: lambda _: self._sync_soon(self._guests),  # a port may be new
             },
             tasks=[self._sync_at_start],
-            on_stop=[self._sync_at_stop],
+            # Guests that have just shut down with this host must be able to start elsewhere.
+            on_stop=[lambda: self._try_to_sync(self._guests)],
             jobs=[
                 PeriodicJob(lambda: self._sync_soon(self._guests), every_s=CHECK_S),
                 PeriodicJob(lambda: self._sync_soon(self._unrecorded), needs_sync=True),
@@ -150,12 +150,11 @@ class GuestKeeper:
     async def _sync_at_start(self) -> None:
         self._sync_soon(self._guests)
 
-    async def _sync_at_stop(self) -> None:
-        """Release the guests that have just shut down with this host, so that they can start elsewhere."""
+    async def _try_to_sync(self, ids: Iterable[EndpointId]) -> None:
         try:
-            await self.sync(self._guests)
+            await self.sync(ids)
         except MeshdError as error:
-            log.warning("guests that have ended were not released", error=error.what)
+            log.warning("the check of some guests was interrupted", error=error.what, seldom=True)
 
     async def _sync_due(self) -> None:
         due = [*self._due]
@@ -163,7 +162,7 @@ class GuestKeeper:
         for id_ in due:  # all at once, because the first write deletes the elements that are not wanted
             self._put_elements(id_)
         for start in range(0, len(due), CHECKED_TOGETHER):
-            await self.sync(due[start : start + CHECKED_TOGETHER])
+            await self._try_to_sync(due[start : start + CHECKED_TOGETHER])
 
     async def sync(self, ids: Iterable[EndpointId]) -> None:
         """Connect these guests, and release those without a tap. Raises KernelError or Unavailable (disk)."""
@@ -178,7 +177,7 @@ class GuestKeeper:
             await cluster.reconciler.settled()
             found = await cluster.reconciler.in_kernel_thread(self._connect, wanted)
             for id_ in ids:
-                self._note_result(id_, found.get(id_))
+                self._note_result(id_, found.get(id_) if id_ in self._guests else None)
             # An endpoint that was detached meanwhile may have the same id again, with another tap.
             ended = [id_ for id_ in wanted.keys() - found.keys() if self._has_tap(id_, wanted[id_].tap)]
             for id_ in ended:
@@ -266,11 +265,9 @@ class GuestKeeper:
             attachment = cluster.attachments.get(id_)
             if endpoint is None or attachment is None:
                 continue
-            identity = attachment.container or guest_identity(endpoint.mac, endpoint.name)
-            if id_ in self.taps:  # an attachment lacks some of these if it was adopted, or stored by 0.2.2314
-                owner = attachment.owner if Tap.from_owner(attachment.owner) else self.taps[id_].owner
-                path = attachment.netns_path or MACHINE_PREFIX + endpoint.name
-                await amend.update_attachment(cluster, id_, owner=owner, container=identity, netns_path=path)
+            identity = attachment.container or self.addresses.identify(endpoint)
+            if id_ in self.taps and Tap.from_owner(attachment.owner) is None:  # it was adopted
+                await amend.update_attachment(cluster, id_, owner=self.taps[id_].owner, container=identity)
             if not is_current:
                 self._unrecorded.add(id_)
                 continue

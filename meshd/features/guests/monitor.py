@@ -105,8 +105,8 @@ class GuestMonitor:
 def _wrong_source_alarm(id_: EndpointId, guest: Endpoint) -> Alarm:
     ips = " or ".join(map(text_ip, guest.ips))
     summary = (
-        f"guest {guest.name} is cut off: its frames are dropped, because they do not come from "
+        f"guest {guest.name} sends only frames that meshd drops, because they do not come from "
         f"the MAC {text_mac(guest.mac)} and the address {ips}"
     )
-    hint = "renew its DHCP lease or correct its settings; or attach it with the --mac and --ip that it uses"
+    hint = "renew its DHCP lease or correct its settings; or detach it, and attach it with its --mac and --ip"
     return WRONG_SOURCE(summary, hint, subject=id_.hex())

@@ -51,6 +51,29 @@ def test_restore_is_refused_if_the_address_is_taken_or_unknown(lab3, overlay, at
     assert guest.restore(one)["ips"] == guest.endpoint["ips"]
 
 
+def test_outdated_address_is_not_given_to_a_restored_guest(lab3, overlay, stack):
+    one, two, _ = lab3.hosts
+    guest, other = Guest(lab3, stack).start(one, overlay, ipv6=False), Guest(lab3, stack)
+    second = other.start(two, overlay, ipv6=False).v4
+    for each in (guest, other):
+        each.stop(two)
+    for each in (guest, other):
+        each.start(two, overlay, "--ip", second, ipv6=False).stop(one)
+    restore = ("--tap", guest.new_tap(one), "--mac", guest.mac, "--name", guest.name, "--restored")
+    assert "is another guest's" in one.meshctl("attach", overlay, *restore).stderr
+
+
+def test_guest_without_a_name_keeps_its_address_after_a_migration(lab3, overlay, stack):
+    one, two, three = lab3.hosts
+    guest = Guest(lab3, stack)
+    tap = guest.new_tap(one)
+    guest.endpoint = guest.attach(one, overlay, tap)
+    guest.resume(one, tap)
+    guest.migrate(two)
+    guest.stop(three)
+    assert guest.attach(three, overlay, guest.new_tap(three), "--restored")["ips"] == guest.endpoint["ips"]
+
+
 @long
 def test_guest_of_a_host_that_is_off_boots_elsewhere_but_is_restored_only_with_its_address(operator, stack):
     one, two = operator.hosts(2)
@@ -120,7 +143,11 @@ def test_guest_has_an_ipv6_address_only_on_request(lab2, new_network, attach, st
     wait_for("the IPv6 address", SETTLE_S, lambda: has_record(AAAA))
     wait_for("an answer over IPv6", SETTLE_S, lambda: answers(web.ns, guest.ips[1], 8000))
     guest.stop(one)
+    dropped = guest.ips[1]
     assert guest.start(one, network, ipv6=False).ips == [before]
+    assert f"pass --ip {dropped}" in guest.endpoint["warnings"][0]
+    publish = ("--tap", guest.new_tap(one), "--mac", "52:54:00:00:02:02", "--publish", "[::]:8082:8000")
+    assert "has no IPv6 address" in one.meshctl("attach", network, *publish).stderr
 
 
 def test_interfaces_of_one_machine_resolve_the_names_of_all_its_networks(lab2, new_network, attach, stack):

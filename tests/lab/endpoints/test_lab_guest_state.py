@@ -31,7 +31,7 @@ def test_tap_without_a_running_guest_is_not_ready_and_no_backend(lab2, overlay, 
     )
     assert (idle["readiness"], idle["readiness_reason"]) == (
         "unhealthy",
-        "no virtual machine runs behind its tap",
+        "its tap is down, or no virtual machine has it open",
     )
     service = site.create(overlay, "vms")["ips"][0]
 
@@ -78,8 +78,8 @@ def test_guest_with_a_wrong_address_or_mac_is_reported_but_not_one_with_stray_fr
         command = ["ip", "netns", "exec", guest.ns, "ping", "-q", *flags, web.v4]
         stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill)
 
-    address = advice.printed(host, rf"guest {static.name} is cut off.* the address ([\d.]+)")
-    mac = advice.printed(host, rf"guest {other.name} is cut off.* the MAC (\S+)")
+    address = advice.printed(host, rf"guest {static.name} sends only .* the address ([\d.]+)")
+    mac = advice.printed(host, rf"guest {other.name} sends only .* the MAC (\S+)")
     with socket_in(static.ns, "::", "udp") as sock:  # link-local frames pass, but mend nothing
         sock.sendto(b"", ("ff02::1", 9, 0, static.link()["ifindex"]))
     time.sleep(2 * EVERY_S)

@@ -93,10 +93,10 @@ def stack(lan):
         wait_for("the endpoints' end", lambda host=host: ask(host, "endpoint", "ls") == [], UNIT_S)
 
 
-def container(stack, lan, network="vms"):
-    """Attach a namespace named web on the third host, which runs no guest. Return the namespace."""
+def container(stack, lan, network="vms", name="web"):
+    """Attach a namespace on the third host, which runs no guest. Return the namespace."""
     host = lan.hosts[2]
-    ns = wires.make_container(lan.id, "web")
+    ns = wires.make_container(lan.id, name)
     stack.callback(wires.ip, "netns", "delete", ns)
     holder = stack.enter_context(
         subprocess.Popen(
@@ -116,9 +116,9 @@ def container(stack, lan, network="vms"):
             text=True,
         )
     )
-    host.sh(f"meshctl attach {network} --pid {holder.stdout.readline().strip()} --name web")
-    stack.callback(host.sh, f"meshctl detach {network} --endpoint web")
-    stack.enter_context(closing(sockets.Server(ns, "web")))
+    host.sh(f"meshctl attach {network} --pid {holder.stdout.readline().strip()} --name {name}")
+    stack.callback(host.sh, f"meshctl detach {network} --endpoint {name}")
+    stack.enter_context(closing(sockets.Server(ns, name)))
     return ns
 
 
@@ -255,8 +255,9 @@ def test_name_of_a_guest_has_an_ipv6_address_only_if_the_user_sets_one(lan, stac
 
 def test_guest_resolves_the_names_of_both_its_networks_and_its_namesake_does_not(lan, stack):
     first = lan.hosts[0]
-    first.sh("meshctl network create back --internal; meshctl attach back --host --name db")
-    stack.callback(first.sh, "meshctl detach back --host")
+    first.sh("meshctl network create back --internal")
+    wait_for("the network", lambda: all(knows(host, "back") for host in lan.hosts), UNIT_S)
+    container(stack, lan, "back", "db")
     web = container(stack, lan)
     names = "".join(f"<attach network='{network}'>--name vm</attach>" for network in ("vms", "back"))
     libvirt.define(
