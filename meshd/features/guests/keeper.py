@@ -3,7 +3,7 @@
 A guest stays confined while the firewall is flushed, because tc filters do not depend on it. Those on its tap
 check its source addresses (sourcecheck.py), and those on its bridge keep it in its network (plan/guard.py).
 
-An event has only the guests that it concerns checked, so an attach costs the same however many there are.
+After an event, only the affected guests are checked, so an attach costs the same however many there are.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
