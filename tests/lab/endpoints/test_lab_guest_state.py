@@ -24,11 +24,9 @@ def test_tap_without_a_running_guest_is_not_ready_and_no_backend(lab2, overlay, 
     site = stack.enter_context(site_in(lab2, attach))
     web = attach(two, overlay)
     first, second = (Guest(lab2, stack).start(one, overlay, "--label", "app=web") for _ in range(2))
-    wires.batch(one.ns, ["tuntap add unopened mode tap"])
-    stack.callback(wires.batch, one.ns, ["link delete unopened"])
-    idle = one.json(
-        "attach", overlay, "--tap", "unopened", "--mac", "52:54:00:00:02:01", "--label", "app=web"
-    )
+    unopened = first.new_tap(one)
+    first.close_tap(unopened)
+    idle = one.json("attach", overlay, "--tap", unopened, "--mac", "52:54:00:00:02:01", "--label", "app=web")
     assert (idle["readiness"], idle["readiness_reason"]) == (
         "unhealthy",
         "its tap is down, or no virtual machine has it open",

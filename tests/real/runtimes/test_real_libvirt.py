@@ -536,7 +536,11 @@ def test_plain_qemu(lan, stack):
     first = lan.hosts[0]
     web = container(stack, lan)
     first.sh(f"{TAP}; {ATTACH}")
+    assert endpoint(first, "vm2")["readiness"] == "unhealthy"
     first.sh(f"systemd-run --unit qemu {QEMU_LINE}")
+    wait_for("the guest's state", lambda: endpoint(first, "vm2")["readiness"] == "ready", UNIT_S)
     ip = address(first, "vm2")
     assert inside(web, ip, "(echo; sleep 2) | nc web 8000").split() == ["web", ip]
-    first.sh(f"{DETACH}; systemctl stop qemu; {DELETE_TAP}")
+    first.sh("systemctl stop qemu")
+    wait_for("the guest's end", lambda: endpoint(first, "vm2")["readiness"] == "unhealthy", UNIT_S)
+    first.sh(f"{DETACH}; {DELETE_TAP}")
