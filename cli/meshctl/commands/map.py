@@ -1,4 +1,4 @@
-"""``meshctl map``: the cluster as a web page (map.html), in a file or served live."""
+"""``meshctl map``: the cluster as a web page (mappage/), in a file or served live."""
 
 import base64
 import contextlib
@@ -38,7 +38,8 @@ ENDPOINT_FIELDS = (
     "labels",
     "readiness_reason",
 )
-GRAPH_SCRIPTS = ("mapmodel.js", "maplayout.js", "mapgraph.js")  # inserted into the script of map.html
+# The files in mappage/ that make up the page's script, in this order. The last one starts the page.
+SCRIPTS = "elements cluster graphmodel graphlayout graphview hosts policy tables banner view input sources"
 REQUEST_S = 10.0  # time limit for a browser to send its request
 SELF_TEST_S = 2.0  # time limit for the server's connection to itself
 
@@ -124,13 +125,17 @@ PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
 
 def render_page(parts: dict[str, Any]) -> str:
     """Render the page with the data ``parts`` embedded. Without any, the page polls its server for data."""
-    folder = resources.files("meshctl.commands")
-    graph = "\n".join(folder.joinpath(name).read_text("utf-8") for name in GRAPH_SCRIPTS)
-    template = folder.joinpath("map.html").read_text("utf-8").replace("@graph@", graph)
+    script = "\n".join(_read_page_file(f"{name}.js") for name in SCRIPTS.split())
+    template = _read_page_file("page.html").replace("@style@", _read_page_file("page.css"))
+    template = template.replace("@script@", script)
     # Escape "<", so that a user-supplied name cannot close the page's <script> element.
     data = json.dumps(parts, separators=(",", ":")).replace("<", "\\u003c")
     before, after = template.replace("@policy@", policy(template)).split("@data@")
     return before + data + after
+
+
+def _read_page_file(name: str) -> str:
+    return (resources.files("meshctl.commands") / "mappage" / name).read_text("utf-8")
 
 
 def policy(template: str) -> str:
