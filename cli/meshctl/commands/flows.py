@@ -49,6 +49,7 @@ FLOWS = ListTable(
     Column("FROM_HOSTS", lambda flow: flow["from"]["hosts"], wide=True),
     Column("TO_HOSTS", lambda flow: flow["to"]["hosts"], wide=True),
     Column("DENIED_PACKETS", "denied_packets", wide=True),
+    Column("AUDITED_PACKETS", "audited_packets", wide=True),
     Column("TRACE", "trace", wide=True),
     quiet="FROM",
 )

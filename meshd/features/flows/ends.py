@@ -52,11 +52,23 @@ def describe_container_end(
     return End(party, frozenset(map(str.lower, found)), argument)
 
 
-def describe_stopped_container(container: StoppedContainer, *, expand: bool) -> End:
+def describe_stopped_container(container: StoppedContainer, *, expand: bool, one_off: bool = False) -> End:
     """Describe a stopped container."""
     party = Party("endpoint", container.name, container.network, hosts=(container.host,), stopped=True)
-    origin = compose.ComposeIdentity(container.project, container.service, one_off=False)
+    origin = compose.ComposeIdentity(container.project, container.service, one_off=one_off)
     return describe_container_end(party, origin, [*container.aliases, *container.ips], expand=expand)
+
+
+def describe_ended_endpoint(
+    tables: Tables, endpoint: Endpoint, ended_at: float, *, expand: bool
+) -> tuple[StoppedContainer, End]:
+    """Describe an endpoint that has ended, in the same terms as a stopped container."""
+    origin = compose.identity_from_labels(endpoint.labels)
+    container = StoppedContainer(
+        endpoint.name, [*endpoint.aliases], origin.project, origin.service, tables.host_name(endpoint.host),
+        tables.networks.display_name(endpoint.network) or "", [*map(text_ip, endpoint.ips)], ended_at,
+    )  # fmt: skip
+    return container, describe_stopped_container(container, expand=expand, one_off=origin.one_off)
 
 
 class Ends:
@@ -201,10 +213,11 @@ class Ends:
     def describe_endpoint(self, id_: EndpointId, endpoint: Endpoint) -> End:
         """Describe an endpoint, which may have ended."""
         host = self.of(endpoint.host)
-        if kind_of(endpoint) is EndpointKind.HOST:
-            return host
-        kind: PartyKind = "client" if kind_of(endpoint) is EndpointKind.CLIENT else "endpoint"
         ids = [text_id(id_)[:length] for length in (8, 12, None)]
+        argument = endpoint.name if endpoint.name and endpoint.name.lower() not in self._ambiguous else ids[1]
+        if kind_of(endpoint) is EndpointKind.HOST:
+            return host._replace(argument=argument)
+        kind: PartyKind = "client" if kind_of(endpoint) is EndpointKind.CLIENT else "endpoint"
         network = self.network_names.get(endpoint.network, "")
         end = describe_container_end(
             Party(kind, endpoint.name or ids[0], network, hosts=host.party.hosts),
@@ -212,7 +225,6 @@ class Ends:
             [*endpoint.aliases, *map(text_ip, endpoint.ips), *ids],
             expand=self.expand,
         )
-        argument = ids[1] if end.argument.lower() in self._ambiguous else end.argument
         return end._replace(argument=argument, id=id_, tracked=endpoint.network in self._subnets)
 
     def _describe_service(self, id_: ServiceId) -> End:

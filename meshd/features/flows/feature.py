@@ -1,18 +1,24 @@
 """Connects the list of flows to the daemon."""
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from functools import partial
 
 import trio
 
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
+from meshd.core.state.store import Change
 from meshd.features.base import Feature
 from meshd.features.dns.directory import NameDirectory
 from meshd.features.policy.audit.recorder import DeniedFlowRecorder
 from meshd.features.policy.context import PolicyContext
+from meshd.model import Endpoint, Kind
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.query import Handler
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
+
+ENDED_MAX = 1000
 
 
 @on_demand
@@ -33,10 +39,20 @@ class FlowsFeature(Feature):
         self._recorder = recorder
         self._names = names
         self._one_reader = trio.CapacityLimiter(1)
+        # All hosts' ended endpoints with the Unix time of their end, latest first.
+        self.ended_endpoints: deque[tuple[Endpoint, float]] = deque(maxlen=ENDED_MAX)
 
     def hooks(self) -> Iterator[Hooks]:
-        """Answer other hosts' queries."""
-        yield Hooks(queries=[DeferredHandlers(("flows",), self._handlers)])
+        """Answer other hosts' queries, and remember the endpoints that end."""
+        yield Hooks(
+            on_record=dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), self._remember_ended_endpoint),
+            queries=[DeferredHandlers(("flows",), self._handlers)],
+        )
+
+    def _remember_ended_endpoint(self, change: Change) -> None:
+        gone = change.former
+        if change.body is None and isinstance(gone, Endpoint) and kind_of(gone) is not EndpointKind.HOST:
+            self.ended_endpoints.appendleft((gone, self.cluster.clock.wall_ms() / 1000))
 
     @on_demand
     async def _handlers(self) -> list[Handler]:

@@ -44,6 +44,7 @@ def _add_flow_totals(one: FlowTotal, other: FlowTotal) -> FlowTotal:
         closed=one.closed + other.closed,
         unanswered=one.unanswered + other.unanswered,
         denied_packets=one.denied_packets + other.denied_packets,
+        audited_packets=one.audited_packets + other.audited_packets,
         trace=traced.trace,
         trace_host=traced.trace_host,
         remedy=worse.remedy or one.remedy or other.remedy,
@@ -86,7 +87,13 @@ def merge_host_rows(
     flows = (replace(each, source=named(each.source), destination=named(each.destination)) for each in flows)
     found = aggregate_rows(map(HostFlowRow, flows), expand=expand)
     warnings = truncate_rows(found)
-    return sorted((row.flow for row in found), key=_flow_sort_key), warnings
+    return sorted((_separate_audited_packets(row.flow) for row in found), key=_flow_sort_key), warnings
+
+
+def _separate_audited_packets(flow: FlowTotal) -> FlowTotal:
+    """Take the audited packets out of ``denied_packets``. Only a flow that is "denied" has dropped ones."""
+    audited = flow.audited_packets if flow.state == "denied" else flow.denied_packets
+    return replace(flow, denied_packets=flow.denied_packets - audited, audited_packets=audited)
 
 
 def _flow_sort_key(flow: FlowTotal) -> tuple[object, ...]:
@@ -138,4 +145,4 @@ def _with_denials_at_callers(rows: list[HostFlowRow], expand: bool) -> Iterator[
                 denial.destination if call.destination.kind == denial.destination.kind else call.destination
             )
             yield replace(denial, network=call.network, destination=callee, port=call.port, via=call.via)
-            denial = replace(denial, denied_packets=0)  # they count only once
+            denial = replace(denial, denied_packets=0, audited_packets=0)  # they count only once

@@ -19,8 +19,9 @@ class Party(msgspec.Struct, frozen=True):
     The kind "compose" stands for the containers of a Compose service, and its ``name`` is PROJECT/SERVICE.
     For "outside" and "unknown", ``name`` is an address. An unknown address is within the network, but belongs
     to no endpoint. A virtual address (``--opt vip=``) is an "endpoint" that has the address as its name.
-    ``project`` is a Compose project or a pod's namespace. ``stopped`` is true if the address
-    or name is that of a stopped container. The kind "name" is any other DNS name that did not resolve.
+    ``project`` is a Compose project or a pod's namespace. ``stopped`` is true if the address or name
+    is that of a stopped container, or of an endpoint that has ended within an hour.
+    The kind "name" is any other DNS name that did not resolve.
     """
 
     kind: PartyKind
@@ -41,9 +42,10 @@ class FlowTotal(msgspec.Struct, frozen=True, rename={"source": "from", "destinat
     ``state`` is "sent" instead of "ok" for protocols other than TCP, whose replies are not tracked.
     ``via`` is the published port or Kubernetes Service address that was called, if any. ``open`` includes
     active UDP flows and pings. ``unanswered`` counts TCP connection attempts that were refused or got no
-    reply. ``denied_packets`` counts all packets that a policy has dropped or audited, and ``remedy`` is the
-    command that would allow them. ``trace`` is a command that diagnoses the flow, or empty. It is best run
-    on ``trace_host``. An "unresolved" flow failed at the DNS lookup, and so has no port and no counts.
+    reply. ``denied_packets`` counts the packets that a policy has dropped within ``look_back_s.denied``, and
+    ``audited_packets`` those that it let pass in audit mode, once for each end that is audited. ``remedy`` is
+    the command that would allow them. ``trace`` is a command that diagnoses the flow, or empty. It is best
+    run on ``trace_host``. An "unresolved" flow failed at the DNS lookup, and so has no port and no counts.
     """
 
     network: str
@@ -59,6 +61,7 @@ class FlowTotal(msgspec.Struct, frozen=True, rename={"source": "from", "destinat
     trace: str = ""
     trace_host: str = ""
     remedy: str = ""
+    audited_packets: int = 0
 
     @property
     def connections(self) -> int:
@@ -96,7 +99,10 @@ class Flows(msgspec.Struct, frozen=True):
 
 
 class HostFlowRow(msgspec.Struct, frozen=True):
-    """A flow as one host sees it, with the details that identify the same flow in another host's report."""
+    """A flow as one host sees it, with the details that identify the same flow in another host's report.
+
+    Here ``flow.denied_packets`` includes the audited packets, because 0.2.2314 knows no other count.
+    """
 
     flow: FlowTotal
     masqueraded: bool = False  # the callee sees the caller's host instead of the caller

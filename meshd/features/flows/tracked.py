@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple
 from meshd.core.plan.elements import IFNAME_BYTES, PREFIX
 from meshd.errors import KernelError
 from meshd.features.flows.shapes import LookBack
+from meshd.features.policy.audit import history
 from meshd.features.policy.nftables.reusedports import LINGER_S
 from meshd.features.policy.nftables.templates import FAMILY, IN, OUT
 from meshd.features.policy.nftables.tracking import BRIEF_S, FLOW_S, HALF_CLOSED_S, IDLE_S
@@ -22,7 +23,7 @@ from meshd.system.kernel.netlink import netlink
 
 # A peer that vanishes leaves its connections open, hence a limit for those. Conntrack, which tells where
 # a translated flow leads, remembers datagrams for only 30 seconds.
-LOOK_BACK = LookBack(open=24 * 3600, tcp=BRIEF_S, datagrams=30, denied=180)
+LOOK_BACK = LookBack(open=24 * 3600, tcp=BRIEF_S, datagrams=30, denied=history.RECENT_S)
 ENTRIES_MAX = 100_000  # per set; the kernel's time for a dump grows with the square of its size
 HANDSHAKE_S = 0.4  # how long a connection attempt may take before it counts as unanswered
 

@@ -89,8 +89,11 @@ class FlowEndResolver:
         policies = self._other.denying(flow)
         return None if policies is None else msgspec.structs.replace(flow, network_policies=policies)
 
-    def is_still_denied(self, flow: DeniedFlowKey, idle_s: float) -> bool:
-        """Return whether today's policy would still drop or audit a flow, last seen ``idle_s`` ago."""
+    def is_still_denied(self, flow: DeniedFlowKey, idle_s: float, *, same_verdict: bool = False) -> bool:
+        """Return whether today's policy would still drop or audit a flow, last seen ``idle_s`` ago.
+
+        With ``same_verdict``, a dropped flow must still be dropped, and an audited one audited.
+        """
         if flow.network not in self._tables.networks:
             return False
         if flow.network_policies is not None:
@@ -106,6 +109,8 @@ class FlowEndResolver:
                 resolved = self._domains.names(caller.id, destination.ip)
                 destination = destination._replace(domains=destination.domains + resolved)
         verdict = decide_flow_verdict(policy, source, destination, flow.protocol, flow.target)
+        if same_verdict:
+            return flow.direction in (verdict.audited if flow.audit else verdict.dropped)
         return flow.direction in verdict.dropped + verdict.audited
 
     def peer(self, end: End) -> FlowPeer:

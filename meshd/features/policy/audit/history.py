@@ -14,6 +14,8 @@ FLOWS_MAX = 10_000
 BYTES_MAX = 8 << 20  # limit on the encoded flows, which matters only if labels are very long
 KEPT_S = 35 * 24 * 3600  # how long a flow is kept after its last packet; an audit can cover monthly jobs
 ENDED_MAX = 1000  # limit on the ended endpoints that are remembered, not counting replicas
+RECENT_S = 180  # the period for which `meshctl flows` counts denied packets
+BUCKET_S = 5  # the resolution of those counts
 TRIMMED = 0.9  # a full history is cut to this share of the limits, so that it is not cut again at once
 
 
@@ -88,6 +90,7 @@ class DeniedFlowHistory:
         # The endpoints of any host that have ended, oldest first. They may run again, so a suggested rule
         # must not cover them by accident.
         self.ended: dict[Hashable, tuple[NetworkId, End, float]] = {}
+        self._recent: dict[DeniedFlowKey, list[Seen]] = {}  # the last RECENT_S of each flow; not stored
         self._bytes = 0
 
     def add_ended_endpoint(self, network: NetworkId, end: End, now: float) -> None:
@@ -106,15 +109,33 @@ class DeniedFlowHistory:
             self._bytes += _stored_flow_bytes(flow)
         return before is None
 
+    def add_reading(self, flow: DeniedFlowKey, seen: Seen) -> bool:
+        """Like ``add``, for packets that the kernel has just counted."""
+        buckets = [each for each in self._recent.get(flow, ()) if seen.last - each.last <= RECENT_S]
+        is_same_bucket = bool(buckets) and seen.last - buckets[-1].first < BUCKET_S
+        buckets.append(seen.merged_with(buckets.pop() if is_same_bucket else None))
+        self._recent[flow] = buckets
+        return self.add(flow, seen)
+
+    def recent_packets(self, flow: DeniedFlowKey, seen: Seen, now: float) -> int:
+        """Return how many of the packets ``seen`` were denied in the last RECENT_S."""
+        if now - seen.first <= RECENT_S:
+            return seen.packets
+        counted = sum(each.packets for each in self._recent.get(flow, ()) if now - each.last <= RECENT_S)
+        # After a restart, only the time of the last packet is known.
+        return counted or int(now - seen.last <= RECENT_S)
+
     def remove(self, flows: Iterable[DeniedFlowKey]) -> None:
         """Forget flows."""
         for flow in flows:
             del self.flows[flow]
+            self._recent.pop(flow, None)
             self._bytes -= _stored_flow_bytes(flow)
 
     def expire(self, now: float) -> None:
         """Forget everything that is older than KEPT_S."""
         self.remove([flow for flow, seen in self.flows.items() if now - seen.last > KEPT_S])
+        self._recent = {flow: each for flow, each in self._recent.items() if now - each[-1].last <= RECENT_S}
         self.gaps = {network: at for network, at in self.gaps.items() if now - at <= KEPT_S}
         self.ended = {key: each for key, each in self.ended.items() if now - each[2] <= KEPT_S}
 

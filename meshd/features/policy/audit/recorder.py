@@ -166,7 +166,7 @@ class DeniedFlowRecorder:
                 self._waiting_since[element] = seen.first
                 self.waiting.append((flow, seen))
             else:
-                is_new |= history.add(flow, seen)
+                is_new |= history.add_reading(flow, seen)
                 self._changed = True
         if not history.exceeds_share_of_limit():
             return is_new

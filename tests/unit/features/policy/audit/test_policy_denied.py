@@ -14,6 +14,7 @@ from meshd.core.plan import names
 from meshd.core.plan.elements import DynamicElementStats
 from meshd.core.state.compose import PROJECT, SERVICE
 from meshd.features.endpoints.detach import detach
+from meshd.features.flows.tracked import TrackingSetReader
 from meshd.features.policy.audit import history, internaldomains, recorder
 from meshd.features.policy.audit.recorder import DeniedFlowRecorder
 from meshd.features.policy.domains.lookups import EndpointDnsAnswers
@@ -68,7 +69,7 @@ class Audit(PolicySite):
     async def end(self, attached):
         await detach(self.world.named(attached.endpoint.host).features.endpoints.ctx, attached.id)
 
-    def send(self, source, destination, port):
+    def send(self, source, destination, port, *, audit=True):
         """Each end is an attached endpoint or an address."""
         ports = parse_port(port)
         ips = [packed(end) if isinstance(end, str) else end.endpoint.ips[0] for end in (source, destination)]
@@ -80,7 +81,7 @@ class Audit(PolicySite):
         for end, way, ip in ((source, OUT, ips[1]), (destination, IN, ips[0])):
             if not isinstance(end, str):
                 name, rest = ("denied4", service) if ports.first else ("denied_portless4", service[:1])
-                self._count(end.id, end.endpoint.host, name, OUTCOMES[way, True], ip, *rest)
+                self._count(end.id, end.endpoint.host, name, OUTCOMES[way, audit], ip, *rest)
 
     def _count(self, id_, host, name, *fields):
         tables, found = self.world.named(host).features.policy.enforcer.tables, self.sets[host]
@@ -106,6 +107,11 @@ class Audit(PolicySite):
 
     async def flows(self, direction="ingress"):
         return [each for each in (await self.denied())["flows"] if each["direction"] == direction]
+
+    async def recent(self):
+        """Return the state and the packet counts of each row of `meshctl flows`."""
+        flows = (await self.ok("GET", "flows"))["flows"]
+        return [(each["state"], each["denied_packets"], each["audited_packets"]) for each in flows]
 
     async def take_suggestions(self):
         rules = {tuple(shlex.split(each["remedy"])[5::2]) for each in (await self.denied())["flows"]} - {()}
@@ -402,3 +408,48 @@ async def test_internal_domain_alarm_ignores_flows_that_are_denied_for_other_rea
 ):
     await site.allow("worker", "domain:*.example.com", "443")
     assert not await call_by_name(site, await site.add(caller), name, ip, port)
+
+
+@pytest.fixture
+def no_connections(monkeypatch):
+    monkeypatch.setattr(TrackingSetReader, "_dump", lambda *_: {})
+
+
+async def test_flows_count_the_packets_of_their_period_and_denied_lists_all(site, no_connections):
+    db = await site.add("db", host=1)
+    counts = []
+    for _ in range(6):
+        for _ in range(10):
+            site.send("203.0.113.9", db, "5432")
+        counts += await site.recent()
+        site.world.time += 70
+    assert counts == [("audit", 0, packets) for packets in (10, 20, 30, 30, 30, 30)]
+    site.world.time += 120
+    assert await site.recent() == []
+    assert [each["packets"] for each in await site.flows()] == [60]
+
+
+async def test_flows_count_only_the_verdict_that_the_policy_gives_now(site, no_connections):
+    db = await site.add("db", host=1)
+    for _ in range(5):
+        site.send("203.0.113.9", db, "5432")
+    await site.isolate(ingress=True)
+    site.send("203.0.113.9", db, "5432", audit=False)
+    assert await site.recent() == [("denied", 1, 0)]
+    await site.isolate(ingress=True, pause=True)
+    assert await site.recent() == [("audit", 0, 5)]
+
+
+async def test_replicas_that_are_audited_and_enforced_have_separate_counts(site, no_connections):
+    audited = await site.add("db1", composed("shop", "db"))
+    enforced = await site.add("db2", composed("shop", "db"), host=1)
+    await site.isolate(select="db2", ingress=True)
+    for _ in range(5):
+        site.send("203.0.113.9", audited, "5432")
+    site.send("203.0.113.9", enforced, "5432", audit=False)
+    assert await site.recent() == [("denied", 1, 5)]
+
+
+def test_a_restored_flow_counts_only_its_last_packet_as_recent():
+    kept, flow, seen = history.DeniedFlowHistory(), object(), history.Seen(500, first=0, last=1000)
+    assert [kept.recent_packets(flow, seen, now) for now in (1100, 1200)] == [1, 0]
