@@ -4,12 +4,14 @@ import base64
 import contextlib
 import hashlib
 import http.server
+import io
 import json
 import re
 import secrets
 import select
 import socket
 import socketserver
+import sys
 import time
 from collections.abc import Callable
 from importlib import resources
@@ -23,7 +25,7 @@ import click
 from meshctl.client import Client
 from meshctl.commands import mappolicy
 from meshctl.errors import CommandError, Failed, WrongUsage, os_error_text
-from meshctl.output import Invocation
+from meshctl.output import Invocation, write
 from meshctl.params import LISTENER
 
 ENDPOINT_FIELDS = (
@@ -36,16 +38,22 @@ ENDPOINT_FIELDS = (
     "mac",
     "why",
     "labels",
+    "labels_pending",
     "readiness_reason",
 )
+ENDPOINT_KINDS = {"meshd-guest": "guest", "meshd-client": "client"}  # by interface name
 # The files in mappage/ that make up the page's script, in this order. The last one starts the page.
-SCRIPTS = "elements cluster graphmodel graphlayout graphview hosts policy tables banner view input sources"
+SCRIPTS = (
+    "elements", "commands", "cluster", "graphmodel", "graphlayout", "graphview", "hosts", "policy", "tables",
+    "banner", "view", "input", "sources",
+)  # fmt: skip
+HTML = "text/html; charset=utf-8"
 REQUEST_S = 10.0  # time limit for a browser to send its request
 SELF_TEST_S = 2.0  # time limit for the server's connection to itself
 
 
 @click.command("map")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), required=False)
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True), required=False)
 @click.option(
     "--serve",
     type=LISTENER,
@@ -55,25 +63,35 @@ SELF_TEST_S = 2.0  # time limit for the server's connection to itself
     help="Serve a live page until Ctrl-C. Without an address, a free port on 127.0.0.1 is used.",
 )
 @click.pass_obj
-def map(invocation: Invocation, file: Path | None, serve: tuple[str, int] | None) -> None:  # noqa: A001
+def map(invocation: Invocation, file: str | None, serve: tuple[str, int] | None) -> None:  # noqa: A001
     """Show who talks to whom, and the cluster's hosts, services and problems, as a web page.
 
-    The page is written to FILE, or served live with --serve. Anyone who has the file or the URL can see all
-    names and addresses.
+    The page is written to FILE, which may be - for standard output, or served live with --serve. Anyone who
+    has the file or the URL can see all names and addresses.
     """
     if (file is None) == (serve is None):
         raise WrongUsage("give either FILE or --serve", "meshctl map cluster.html")
+    if file == "-" and invocation.output == "json":
+        raise WrongUsage("the page on standard output cannot be JSON", "leave out -o json, or give a file")
     client = Client(invocation.socket)
     if serve is not None:
         client.get("status")  # report an unreachable daemon on the terminal, not only in the browser
         _serve(invocation, client, serve)
     elif file is not None:
-        content = render_page({part: ask(client) for part, ask in PARTS.items()}).encode()
-        try:
-            file.write_bytes(content)
-        except OSError as error:
-            raise Failed(f"{file} cannot be written: {os_error_text(error)}") from None
-        invocation.emit({"file": str(file), "bytes": len(content)}, lambda: [f"wrote {file}"])
+        _save(invocation, file, render_page({part: ask(client) for part, ask in PARTS.items()}))
+
+
+def _save(invocation: Invocation, file: str, page: str) -> None:
+    if file == "-":
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(encoding="utf-8")  # as the page declares, whatever the locale
+        write(page)
+        return
+    try:
+        size = Path(file).write_bytes(page.encode())
+    except OSError as error:
+        raise Failed(f"{file} cannot be written: {os_error_text(error)}") from None
+    invocation.emit({"file": file, "bytes": size}, lambda: [f"wrote {file}"])
 
 
 def _fetch_status_and_members(client: Client) -> dict[str, Any]:
@@ -87,10 +105,16 @@ def _fetch_cluster_objects(client: Client) -> dict[str, Any]:
     """
     endpoints = [
         {field: each[field] for field in ENDPOINT_FIELDS if each.get(field)}
-        | ({"is_host": True} if each.get("ifname") == f"mox{each.get('network_id', '')[:8]}" else {})
+        | ({"kind": kind} if (kind := _special_kind(each)) else {})
         for each in client.get("endpoints")
     ]
     return {"networks": client.get("networks"), "endpoints": endpoints, "services": client.get("services")}
+
+
+def _special_kind(endpoint: dict[str, Any]) -> str:
+    """Return "host", "guest" or "client" if an endpoint stands for one, and "" for a container."""
+    ifname = endpoint.get("ifname", "")
+    return "host" if ifname == f"mox{endpoint.get('network_id', '')[:8]}" else ENDPOINT_KINDS.get(ifname, "")
 
 
 def _fetch_diagnostics(client: Client) -> dict[str, Any]:
@@ -104,12 +128,12 @@ def _fetch_diagnostics(client: Client) -> dict[str, Any]:
     return found
 
 
-def _fetch_optional_route(client: Client, route: str, key: str, subject: str) -> dict[str, Any]:
-    """Fetch a route that the page can do without. On failure, ``key`` is empty and a warning says why."""
+def _fetch_optional_route(client: Client, route: str, key: str) -> dict[str, Any]:
+    """Fetch a route that the page can do without. On failure, ``key`` is empty and ``error`` says why."""
     try:
         return dict(client.get(route))
     except Failed as error:
-        return {key: [], "warnings": [f"{subject} are not shown: {error.what}"]}
+        return {key: [], "warnings": [], "error": error.what}
 
 
 PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
@@ -117,15 +141,15 @@ PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
     "records": _fetch_cluster_objects,
     "checks": _fetch_diagnostics,
     "flows": mappolicy.fetch_policy_flows,
-    "traffic": lambda client: _fetch_optional_route(client, "flows", "flows", "Connections"),
-    "stopped": lambda client: _fetch_optional_route(client, "stopped", "containers", "Stopped containers"),
+    "traffic": lambda client: _fetch_optional_route(client, "flows", "flows"),
+    "stopped": lambda client: _fetch_optional_route(client, "stopped", "containers"),
 }
 """The functions that fetch the parts of the page's data. The data is split by how often it changes."""
 
 
 def render_page(parts: dict[str, Any]) -> str:
     """Render the page with the data ``parts`` embedded. Without any, the page polls its server for data."""
-    script = "\n".join(_read_page_file(f"{name}.js") for name in SCRIPTS.split())
+    script = "\n".join(_read_page_file(f"{name}.js") for name in SCRIPTS)
     template = _read_page_file("page.html").replace("@style@", _read_page_file("page.css"))
     template = template.replace("@script@", script)
     # Escape "<", so that a user-supplied name cannot close the page's <script> element.
@@ -214,26 +238,27 @@ class _RequestHandler(http.server.BaseHTTPRequestHandler):
         folder = self.path[: len(self.folder)]
         part = self.path[len(self.folder) :]
         if not is_literal_host(self.headers.get("Host", "")):
-            self._answer(403, {"error": "open this page by an IP address or localhost"})
+            self._answer(403, "open this page by an IP address or localhost")
         elif not secrets.compare_digest(folder.encode(), self.folder.encode()):
-            self._answer(404, {"error": "the URL is not the one that meshctl map printed"})
+            self._answer(
+                404, "meshctl map --serve has another URL at each start: open the one that it printed"
+            )
         elif part == "":
-            self._answer(200, render_page({}))
+            self._answer(200, render_page({}), HTML)
         elif part not in PARTS:
-            self._answer(404, {"error": f"the only paths are {', '.join(PARTS)}"})
+            self._answer(404, f"the only paths are {', '.join(PARTS)}")
         else:
             try:
-                self._answer(200, PARTS[part](self.client))
+                self._answer(200, json.dumps(PARTS[part](self.client)), "application/json")
             except CommandError as error:
-                self._answer(502, {"error": error.what})
+                self._answer(502, error.what)
 
-    def _answer(self, status: int, content: str | dict[str, Any]) -> None:
-        html = isinstance(content, str)
-        body = (content if isinstance(content, str) else json.dumps(content)).encode()
+    def _answer(self, status: int, content: str, media_type: str = "text/plain; charset=utf-8") -> None:
+        body = content.encode(errors="replace")
         self.send_response(status)
-        self.send_header("Content-Type", "text/html; charset=utf-8" if html else "application/json")
+        self.send_header("Content-Type", media_type)
         self.send_header("Content-Length", str(len(body)))
-        if isinstance(content, str):
+        if media_type == HTML:
             self.send_header("Content-Security-Policy", f"{policy(content)}; frame-ancestors 'none'")
         self.send_header("X-Content-Type-Options", "nosniff")
         self.send_header("Referrer-Policy", "no-referrer")

@@ -58,6 +58,8 @@ def group_rules_and_denials(
         ends = each["from_selector"] or each["from"], each["to_selector"] or each["to"]
         flow = add(each["network"], ends, each["verdict"], [each["port"]])
         flow["packets"] += each["packets"]
+        for key, pick in (("first_seen", min), ("last_seen", max)):
+            flow[key] = pick(filter(None, (flow.get(key), each.get(key))), default=None)
         flow["remedy"] = flow["remedy"] or each.get("wider_remedy") or each["remedy"]
     for (name, *_), flow in sorted(flows.items(), key=lambda each: VERDICTS.index(each[1]["verdict"])):
         if name in networks:

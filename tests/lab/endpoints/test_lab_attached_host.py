@@ -131,7 +131,7 @@ def test_policy_trace_flows_and_the_map_know_the_host(lab2, overlay, attach, sta
     assert "meshctl attach NETWORK --host" in two.meshctl("trace", "host2", "db").stderr
     host = join(two, overlay, "--alias", "pg")
     page = tmp_path / "map.html"
-    assert len(re.findall(r'"is_host": ?true', advice.run(one, f"meshctl map {page}; cat {page}"))) == 1
+    assert len(re.findall(r'"kind": ?"host"', advice.run(one, f"meshctl map {page}; cat {page}"))) == 1
     one.json("policy", "isolate", overlay, "--select", "db")
     note = one.meshctl("policy", "allow", overlay, "--from", "pg", "--to", "db").stderr
     assert f"write host for all hosts, or {host.v4} for this one" in note

@@ -1,8 +1,5 @@
 """The page of `meshctl map` in a real browser: what somebody sees who opens it, and finds."""
 
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +10,7 @@ from meshctl.commands import mappolicy
 from meshctl.commands.map import render_page
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from tests.real.rigs.browser import Browser, browser
+from tests.real.rigs.browser import Browser, browser, served_map
 from tests.real.rigs.mapdata import BLUE, MARKUP, documents, host_id
 from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
 
@@ -132,17 +129,12 @@ def test_markup_in_a_name_is_text(window: Browser, tmp_path: Path) -> None:
 
 def test_the_served_page_follows_the_cluster(window: Browser, lab: Lab) -> None:
     first, second = lab.hosts
-    command = [sys.executable, "-m", "meshctl", "--socket", str(first.socket), "map", "--serve"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
-        try:
-            assert serving.stdout is not None
-            window.open(serving.stdout.readline().strip())
-            window.click("[data-tab=hosts]")
-            window.wait("byId('hosts').children.length === 2")
-            second.kill()
-            window.wait("byId('title').textContent.startsWith('✕ Trouble at host2')")
-        finally:
-            serving.send_signal(signal.SIGINT)
+    with served_map(first.socket) as url:
+        window.open(url)
+        window.click("[data-tab=hosts]")
+        window.wait("byId('hosts').children.length === 2")
+        second.kill()
+        window.wait("byId('title').textContent.startsWith('✕ Trouble at host2')")
     window.wait("byId('title').textContent === '✕ No news from the cluster'")
 
 
@@ -158,18 +150,13 @@ def test_a_closed_port_is_shown_with_both_hosts_and_the_direction(window: Browse
             host.wait_network("blue")
             host.json("attach", "blue", "--netns", f"/run/netns/{lab.container(f'on{host.name}')}")
         wait_for("the path is reported", 60, lambda: third.get("paths")["broken"])
-        command = [sys.executable, "-m", "meshctl", "--socket", str(third.socket), "map", "--serve"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
-            try:
-                assert serving.stdout is not None
-                window.open(serving.stdout.readline().strip())
-                window.click("[data-tab=hosts]")
-                window.wait("byId('problems').innerText.includes('from host1 to host2')")
-                assert "from host2 to host1" not in window.ask("byId('problems').innerText")
-                assert title(window) == "✕ Trouble at host1 and host2"
-                window.wait("byId('lines').textContent.includes('lost host1 → host2: all container traffic')")
-            finally:
-                serving.send_signal(signal.SIGINT)
+        with served_map(third.socket) as url:
+            window.open(url)
+            window.click("[data-tab=hosts]")
+            window.wait("byId('problems').innerText.includes('from host1 to host2')")
+            assert "from host2 to host1" not in window.ask("byId('problems').innerText")
+            assert title(window) == "✕ Trouble at host1 and host2"
+            window.wait("byId('lines').textContent.includes('lost host1 → host2: all container traffic')")
     finally:
         lab.down()
 

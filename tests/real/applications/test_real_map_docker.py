@@ -6,14 +6,11 @@ MESHD_REAL=1 MESHD_PICTURE=docs/images/map.png .venv/bin/pytest tests/real/appli
 import itertools
 import json
 import os
-import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.real.rigs.browser import browser
+from tests.real.rigs.browser import browser, served_map
 from tests.support import dockers
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -76,17 +73,10 @@ def host(tmp_path):
 
 @pytest.fixture
 def window(host, tmp_path):
-    command = [sys.executable, "-m", "meshctl", "--socket", str(host.socket), "map", "--serve"]
-    with (
-        browser(tmp_path / "browser") as opened,
-        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving,
-    ):
-        try:
-            opened.open(serving.stdout.readline().strip(), 1160, 545)
-            yield opened
-            print(host.run("meshctl", "flows").stdout)  # shown after a failure
-        finally:
-            serving.send_signal(signal.SIGINT)
+    with browser(tmp_path / "browser") as opened, served_map(host.socket) as url:
+        opened.open(url, 1160, 545)
+        yield opened
+        print(host.run("meshctl", "flows").stdout)  # shown after a failure
 
 
 def test_the_live_map_shows_calls_a_denial_and_a_crash_but_no_stop_as_a_problem(host, window):
@@ -114,7 +104,8 @@ def test_the_live_map_shows_calls_a_denial_and_a_crash_but_no_stop_as_a_problem(
     window.click("#edges [data-state=denied] rect")
     assert "To allow it: meshctl policy allow apps" in window.ask("byId('picked').innerText")
     window.click("#alerts .fail")
-    command = window.ask("document.querySelector('#picked code').textContent")
+    logs, command, *_ = window.ask("[...document.querySelectorAll('#picked code')].map(e => e.textContent)")
+    assert host.run("sh", "-c", logs).returncode == 0, logs
     traced = host.run("sh", "-c", f"{command} 2>&1")
     assert "last ran on host1" in traced.stdout, command
 

@@ -2,12 +2,15 @@
 
 import json
 import re
+import shlex
 
 import pytest
 
+from meshctl.commands import mappolicy
 from meshctl.commands.map import render_page
 from tests.real.rigs.browser import browser
 from tests.real.rigs.mapdata import MARKUP, Scene, applications, documents, host_id
+from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
 
 pytestmark = pytest.mark.long
 
@@ -23,12 +26,13 @@ class Map:
     def open(self, scene, width=1366):
         self.file.write_text(render_page(scene.parts), "utf-8")
         self.window.open(self.file.as_uri(), width, 768)
-        self.window.ask("remember(said.traffic)")
+        self.window.ask("accept(said); render()")
 
     def refresh(self, scene):
         """Update the page as a poll does."""
         scene.parts["traffic"]["time"] += 5
-        self.window.ask(f"Object.assign(said, {json.dumps(scene.parts)}); remember(said.traffic); render()")
+        scene.parts["now"]["time"] += 5
+        self.window.ask(f"accept({json.dumps(scene.parts)}); render()")
 
     def each(self, selector, value):
         return self.window.ask(f"[...document.querySelectorAll({json.dumps(selector)})].map(e => {value})")
@@ -41,6 +45,12 @@ class Map:
 
     def edges(self):
         return sorted(self.each("#edges title", "e.textContent"))
+
+    def commands(self):
+        return self.each("#picked code", "e.textContent")
+
+    def focused(self):
+        return self.window.ask("document.activeElement.dataset.key ?? document.activeElement.id")
 
     def text(self, element):
         return self.window.ask(f"byId('{element}').innerText")
@@ -63,7 +73,7 @@ def test_an_attached_host_is_one_node_with_its_connections(shown):
     scene = Scene()
     scene.run("shop", db=1, web=1)
     host = next(each for each in scene.parts["now"]["members"] if each["id"] == host_id(2))["name"]
-    scene.attach("proxy", host_id=host_id(2), is_host=True)
+    scene.attach("proxy", host_id=host_id(2), kind="host")
     scene.call(f"host:{host}", "shop/db")
     scene.call("shop/web", f"host:{host}")
     shown.open(scene)
@@ -103,6 +113,8 @@ def test_a_crashed_replica_counts_although_its_namesake_runs_on_another_host(sho
     shown.open(scene)
     assert shown.nodes() == {"shop/api": "1 crashed, h2, exit code 137"}
     assert shown.nodes("e.dataset.level") == {"shop/api": "warn"}
+    shown.window.click("#alerts button")
+    assert "On h2: docker logs shop-api-1" in shown.text("picked")
 
 
 def service(name, *backends):
@@ -177,15 +189,15 @@ def test_a_crash_is_shown_although_its_container_is_not_listed(shown):
     assert "dns on h3: Docker is not running" in shown.text("picked")
 
 
-def test_a_service_has_its_own_node_only_if_its_backends_have_several(shown):
+def test_a_service_shares_only_the_node_of_its_own_name(shown):
     scene = Scene()
     scene.run("shop", old=1, new=1, client=1)
     backends = [{"id": each["id"], "state": "ready"} for each in scene.endpoints]
     scene.parts["records"]["services"] = [
         {"id": name, "name": name, "network": "blue", "backends": backends[:count]}
-        for name, count in (("one", 1), ("both", 2))
+        for name, count in (("old", 1), ("both", 2))
     ]
-    scene.call("shop/client", "service:one")
+    scene.call("shop/client", "service:old")
     scene.call("shop/client", "service:both")
     shown.open(scene)
     assert shown.edges() == [
@@ -194,6 +206,10 @@ def test_a_service_has_its_own_node_only_if_its_backends_have_several(shown):
         "shop/client → shop/both 80: ok",
         "shop/client → shop/old 80: ok",
     ]
+    del scene.endpoints[1], scene.parts["records"]["services"][1]["backends"][1]
+    shown.refresh(scene)
+    assert shown.nodes()["shop/both"] == "1 of 1 ready, service"
+    assert shown.nodes()["shop/new"].startswith("ended, last ran on h3")
 
 
 def test_todays_crash_is_the_only_problem_and_is_on_the_first_screen(shown):
@@ -312,7 +328,7 @@ def test_a_scraper_has_one_line_to_a_project_until_it_is_picked(shown):
 def test_the_history_of_flows_is_bounded(shown):
     shown.open(applications(1))
     flows = "Array.from({length: 12000}, (_, port) => ({...said.traffic.flows[0], port}))"
-    assert shown.window.ask(f"remember({{time: 1, flows: {flows}}}); flowHistory.size") == 10_000
+    assert shown.window.ask(f"rememberFlows({{time: 1, flows: {flows}}}); flowHistory.size") == 10_000
 
 
 def test_outside_addresses_share_a_node_that_lists_them(shown):
@@ -356,7 +372,7 @@ def test_hostile_names_and_circular_calls_are_drawn_on_a_phone(shown):
         shown.window.click(f"#nodes [data-level={level}]")
         assert MARKUP in shown.text("picked")
         assert shown.window.ask("[document.images.length, document.documentElement.scrollWidth]") == [0, 360]
-    assert "meshctl trace" not in shown.text("picked")
+    assert shlex.split(shown.commands()[0]) == ["docker", "logs", f"{MARKUP}-$(reboot)-1"]
 
 
 def test_all_of_1000_containers_are_drawn(shown):
@@ -380,3 +396,162 @@ def test_among_20000_endpoints_the_broken_one_is_drawn_and_search_finds_the_othe
     assert [*shown.nodes()] == ["blue/web17507"]
     shown.window.press("Escape")
     assert shown.boxes() == before
+
+
+@pytest.mark.parametrize("part", ["checks", "traffic", "stopped"])
+def test_a_page_that_lacks_a_part_is_not_green(shown, part):
+    scene = applications(1)
+    scene.parts[part]["error"] = "there are too many hosts"
+    shown.open(scene)
+    assert shown.text("title").startswith("! Cannot read the ")
+    assert "there are too many hosts" in shown.text("detail")
+
+
+def test_a_problem_in_the_status_counts_before_the_checks_have_it(shown):
+    scene = applications(1)
+    scene.status["health"] = ["the disk is full"]
+    shown.open(scene)
+    assert shown.text("title") == "! Warnings at h1"
+
+
+def test_a_container_that_an_update_replaces_keeps_its_node(shown):
+    scene = Scene()
+    scene.run("shop", db=1, web=1)
+    scene.call("shop/web", "shop/db")
+    shown.open(scene)
+    web = scene.endpoints.pop()
+    successor = scene.attach("8b9d9174e942", labels_pending=True)
+    scene.call("endpoint:8b9d9174e942", "shop/db")
+    shown.refresh(scene)
+    assert [*shown.nodes()] == ["shop/db", "shop/web"]
+    successor |= {"name": web["name"], "labels": web["labels"], "labels_pending": False}
+    for _ in range(2):  # first with the flow under the former name, and then without it
+        shown.refresh(scene)
+        assert shown.nodes() == {"shop/db": "ready, h2", "shop/web": "ready, h1"}
+        scene.flows.clear()
+
+
+def test_a_container_that_gets_no_name_is_drawn_later_and_its_denials_at_once(shown):
+    scene = Scene()
+    scene.run("shop", db=1)
+    scene.attach("8b9d9174e942", labels_pending=True)
+    scene.call("endpoint:8b9d9174e942", "shop/db", "denied")
+    shown.open(scene)
+    assert shown.edges() == ["blue/unnamed → shop/db 5432: denied"]
+    shown.refresh(scene)
+    shown.refresh(scene)
+    assert shown.edges() == ["blue/8b9d9174e942 → shop/db 5432: denied"]
+
+
+def test_an_endpoint_that_has_ended_is_shown_for_ten_minutes(shown):
+    scene = Scene()
+    scene.attach("job")
+    shown.open(scene)
+    scene.endpoints.clear()
+    shown.refresh(scene)
+    assert (shown.nodes("e.dataset.level"), shown.text("title")) == ({"blue/job": "idle"}, "✓ All is well")
+    scene.parts["now"]["time"] += 600
+    shown.refresh(scene)
+    assert shown.nodes() == {}
+
+
+def test_every_problem_offers_a_command(shown):
+    scene = Scene()
+    scene.run("shop", app=1, far=1, cache=1)
+    scene.parts["now"]["members"][2]["state"] = "failed"
+    reasons = {
+        "sick": "its container fails Docker's health check",
+        "paused": "its container is paused",
+        "down": "its interface is down",
+        "backend": "it fails the health check of service api, web",
+    }
+    for name, reason in reasons.items():
+        scene.attach(name, host_id=host_id(1), readiness_reason=reason)
+    scene.attach("orphan", host_id=host_id(1), why="its parent was deleted")
+    scene.call("outside:203.0.113.9", "shop/cache", "unanswered")
+    scene.call("endpoint:gone", "shop/app", "denied")
+    for flow in scene.flows:
+        flow["trace"] = ""
+    shown.open(scene)
+    offered = {}
+    for number, problem in enumerate(shown.each("#alerts button", "e.innerText.slice(2)")):
+        shown.window.ask(f"byId('alerts').children[{number}].click()")
+        offered[problem.partition(":")[0]] = shown.commands()[0]
+    assert offered == {
+        "blue/backend": "meshctl trace backend api",
+        "blue/down": "meshctl endpoint inspect down",
+        "blue/orphan": "meshctl doctor",
+        "blue/paused": "docker inspect --format '{{json .State}}' paused",
+        "blue/sick": "docker inspect --format '{{json .State}}' sick",
+        "shop/far": "meshctl ping h3",
+        "outside → shop/cache": "meshctl trace shop-cache-1 shop-cache-1 --port 6379",
+        "blue/gone → shop/app": "meshctl policy denied --network blue",
+    }
+    shown.window.click("[data-tab=hosts]")
+    assert shown.each("#problems li", "e.querySelector('code').innerText") == [
+        "meshctl ping h3",
+        "meshctl doctor --all",
+    ]
+
+
+@pytest.mark.parametrize("width", [390, 1400])
+def test_long_names_stay_distinguishable(shown, width):
+    scene = Scene()
+    names = [
+        f"notifications-{queue}-{zone}-production-worker"
+        for queue in ("mail", "push")
+        for zone in ("eu", "us")
+    ]
+    names += ["background-worker-1", "background-worker-2", "w" * 40, "w" * 41, "db"]
+    scene.run("shop", **dict.fromkeys(names, 1))
+    shown.open(scene, width)
+    assert len({*shown.each("#nodes strong bdi", "e.textContent")}) == len(names)
+    assert not any(shown.each("#nodes strong", "e.scrollWidth > e.clientWidth"))
+
+
+def test_the_policy_draws_a_compose_service_once_under_either_name(shown):
+    scene = Scene()
+    scene.run("shop", db=1, web=1, client=1)
+    scene.run("blog", web=1)
+    flows = [
+        {"from": caller, "to": callee, "verdict": verdict, "ports": "5432/tcp", "packets": 0, "remedy": ""}
+        for caller, callee, verdict in (("web", "db", "allowed"), ("shop/client", "shop/db", "dropped"))
+    ]
+    scene.parts["flows"] = {"networks": [{"name": "blue", "isolated": ["db"], "flows": flows, "total": 2}]}
+    shown.open(scene)
+    shown.window.click("[data-tab=policy]")
+    assert shown.each("#flows .node text", "e.textContent") == ["shop/client", "web", "shop/db"]
+
+
+def test_the_keyboard_reaches_a_problems_command_and_returns(shown):
+    scene = applications(9)
+    for project in ("blog", "chat", "git", "mail", "wiki"):
+        scene.crash(project, "db")
+    shown.open(scene)
+    shown.window.ask("document.querySelector('[data-tab=tables]').focus()")
+    shown.window.press(*["Tab"] * 5)
+    problem = shown.focused()
+    shown.window.press("Enter", "Tab", "Tab")
+    assert shown.window.ask("getSelection().toString()") == "docker logs wiki-db-1"
+    assert shown.window.ask("byId('alerts').scrollTop") == 0
+    shown.window.ask("byId('close').focus()")
+    shown.window.press("Enter")
+    assert (shown.focused(), shown.window.ask("byId('picked').hidden")) == (problem, True)
+
+
+def test_a_phone_shows_details_and_the_policy_within_its_width(shown):
+    scene = applications(1)
+    scene.call("blog/cache", "blog/db", "denied")
+    scene.flows[-1]["remedy"] += f" --from {'com.docker.compose.project=blog,' * 2}"
+    networks = mappolicy.group_rules_and_denials(ENTRIES, DENIED, SERVICES)
+    scene.parts["flows"] = {"networks": networks, "warnings": []}
+    shown.open(scene, 390)
+    shown.window.click("#alerts button")
+    assert max(shown.each("#picked, #picked *", "e.getBoundingClientRect().right")) <= 390
+    shown.window.click("[data-tab=policy]")
+    assert max(shown.each("#flows *", "e.getBoundingClientRect().right")) <= 390
+    assert shown.text("flows").count("allowed") == 3
+    shown.window.click("[data-tab=graph]")
+    shown.window.ask("close(); scrollTo(0, 200)")
+    covering = "['fixed', 'sticky'].includes(getComputedStyle(e).position) ? e.offsetHeight : 0"
+    assert 0 < sum(shown.each("body *", covering)) < 80

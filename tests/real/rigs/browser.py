@@ -5,7 +5,9 @@ import base64
 import fcntl
 import json
 import os
+import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -125,3 +127,15 @@ def browser(folder: Path) -> Iterator[Browser]:
         finally:
             running.terminate()
             running.wait()
+
+
+@contextmanager
+def served_map(socket: Path) -> Iterator[str]:
+    """Run `meshctl map --serve` for the daemon at ``socket``, and yield the page's URL."""
+    command = [sys.executable, "-m", "meshctl", "--socket", str(socket), "map", "--serve"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
+        try:
+            assert serving.stdout is not None
+            yield serving.stdout.readline().strip()
+        finally:
+            serving.send_signal(signal.SIGINT)

@@ -74,7 +74,7 @@ class Scene:
 
     def attach(self, name: str, **fields: Any) -> dict[str, Any]:
         n = self._attached = self._attached + 1
-        endpoint = {"id": f"{n:032x}", "name": name, "host_id": host_id(n % 3 + 1), "network_id": BLUE}
+        endpoint = {"id": f"{n:04x}" * 8, "name": name, "host_id": host_id(n % 3 + 1), "network_id": BLUE}
         self.endpoints.append(endpoint | {"ips": [f"10.1.{n // 250}.{n % 250}/16"]} | fields)
         return self.endpoints[-1]
 

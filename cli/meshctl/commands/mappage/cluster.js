@@ -26,19 +26,20 @@ const backendLevel = ({state, reason}) => state === "ready" ? "ok" : isFault(rea
 /** Collect the problems, merge those that several hosts report, and mark the hosts at fault. */
 function problems(hosts) {
   const found = new Map(), all = [...hosts.values()], {status} = said.now, {doctor, paths} = said.checks;
-  const note = (level, text, host, remedy = "", elsewhere = false) => {
+  const note = (level, text, host, remedy, elsewhere = false) => {
     const key = `${level} ${text}`;
     if (!found.has(key)) found.set(key, {key, level, text, remedy, elsewhere, hosts: new Set()});
     if (host) found.get(key).hosts.add(host);
   };
   const failed = all.filter(host => host.state === "failed"), forgotten = failed.length === 1 ? failed[0].name : "NAME";
+  const ping = host => command("", "meshctl", "ping", host?.name ?? "HOST").text;
   for (const host of all) {
-    if (host.state === "failed") note("fail", `failed: its daemon is unreachable, but its containers may still run. If it stays off: meshctl forget ${forgotten} --fenced`, host);
-    if (host.state === "suspect") note("warn", "does not answer, and will count as failed soon", host);
+    if (host.state === "failed") note("fail", `failed: its daemon is unreachable, but its containers may still run. If it stays off: meshctl forget ${forgotten} --fenced`, host, ping(host));
+    if (host.state === "suspect") note("warn", "does not answer, and will count as failed soon", host, ping(host));
   }
   for (const {why, host_id} of said.records.endpoints) {
     const host = hosts.get(host_id);
-    if (why && host?.state !== "failed") note("warn", `has stale endpoints: ${why}`, host);
+    if (why && host?.state !== "failed") note("warn", `has stale endpoints: ${why}`, host, "meshctl doctor --all");
   }
 
   // Both ends of a bad path report it. Blame the end that has more bad paths.
@@ -46,7 +47,7 @@ function problems(hosts) {
   const ends = new Map(), worse = ({from, to}) => ends.get(from) > ends.get(to) ? from : to;
   for (const end of flaws.flatMap(({from, to}) => [from, to])) ends.set(end, (ends.get(end) ?? 0) + 1);
   const faulty = new Set(flaws.map(worse));
-  for (const flaw of flaws) if (!flaw.mtu) note("warn", "loses UDP packets on paths to other hosts", hosts.get(worse(flaw)));
+  for (const flaw of flaws) if (!flaw.mtu) note("warn", "loses UDP packets on paths to other hosts", hosts.get(worse(flaw)), ping(hosts.get(flaw.to === status.host.id ? flaw.from : flaw.to)));
 
   if (doctor) {
     const named = new Map(all.flatMap(host => [[host.id.slice(0, 8), host], [host.name, host]]));
@@ -54,11 +55,12 @@ function problems(hosts) {
       if (check === "hosts" || !["fail", "warn"].includes(state)) continue;  // failed hosts are reported above
       const by = check === "services" ? undefined : named.get(host), words = detail.match(/[\w-]+(\.[\w-]+)*/g) ?? [];
       const ofOthers = words.some(word => named.has(word) && named.get(word) !== by);
-      note(state, `${check}: ${detail}`, by, remedy, state === "warn" && ofOthers && faulty.size > 0 && !faulty.has(by?.id));
+      note(state, `${check}: ${detail}`, by, remedy || command("", "meshctl", "doctor", "--host", host).text, state === "warn" && ofOthers && faulty.size > 0 && !faulty.has(by?.id));
     }
-  } else {
+  }
+  if (!doctor || !found.size) {  // the status is newer than the checks
     const me = hosts.get(status.host.id);
-    for (const line of status.health) note("warn", line, me);
+    for (const line of status.health) note("warn", line, me, "meshctl doctor --all");
     if (!status.kernel.in_sync) note("warn", "its kernel is not as it should be", me, "meshctl diff");
   }
 

@@ -1,25 +1,29 @@
 /* --- the graph's nodes and edges, derived from the daemon's responses --- */
 const HISTORY_MAX = 10000;  // flows that a live page remembers
+const ENDED_S = 600;  // how long a live page shows an endpoint that has ended
+const NAMING_S = 10;  // how long it waits for a runtime to name a new container, so that its node does not change
 const LEVELS = ["fail", "warn", "ok", "idle"];  // of nodes, worst first
 const STATES = ["denied", "unresolved", "unanswered", "audit", "ok", "sent", "backend", "past"];  // of edges, worst first
 const FAILURES = {denied: ["✕", "denied"], unresolved: ["?", "unresolved"], unanswered: ["?", "unanswered"], audit: ["!", "audited"]};
+const BADGES = {guest: "VM", client: "VPN"};  // by the endpoint's kind
 const EXTERNAL = {outside: "outside", unknown: "unused IP", host: "hosts"};  // node titles, by the party's kind
 // A word for each readiness_reason that contains the key. Any other reason means "unhealthy".
-const CONDITIONS = {"is paused": "paused", "is stopping": "stopping", "drained": "drained", " has not ": "starting"};
+const CONDITIONS = {"is paused": "paused", "is stopping": "stopping", "drained": "drained", " has not ": "starting", "no virtual machine": "not running"};
 const ROUTINE = ["starting", "stopping", "drained"];  // the conditions that are no problem
+const PROVISIONAL_NAME = /^[0-9a-f]{12}$/;  // that of a Docker container until Docker has reported its own
 // The suffix that a Deployment, DaemonSet or StatefulSet gives its pods. Kubernetes generates no vowels.
 const POD_SUFFIX = /(-[b-df-hj-np-tv-xz2-9]{6,10})?-[b-df-hj-np-tv-xz2-9]{5}$|-\d+$/;
 
 const flowHistory = new Map();  // least recently seen first
+const sightings = new Map();  // by endpoint id: the `endpoint`, when the page first saw it (`since`), and when it `ended`
 const dayFormat = new Intl.DateTimeFormat("en-GB", {day: "numeric", month: "short"});
-const unique = items => [...new Set(items)];
 const byLevel = (a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level);
 const byState = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state);
-const ensure = (map, key, initial) => map.get(key) ?? map.set(key, initial).get(key);
 
 /** Add a response to the history. External addresses share an entry, so that visitors cannot displace other flows. */
-function remember({flows, time}) {
-  for (const flow of flows.filter(each => each.to.kind !== "name")) {
+function rememberFlows({flows, time}) {
+  const isLasting = party => !["name", "unknown"].includes(party.kind);  // either may yet turn out to be an endpoint's
+  for (const flow of flows.filter(each => isLasting(each.from) && isLasting(each.to))) {
     const ends = [flow.from, flow.to].map(party => [party.kind, EXTERNAL[party.kind] ? "" : party.name]);
     const key = JSON.stringify([flow.network, ends, flow.port]);
     flowHistory.delete(key);
@@ -27,6 +31,18 @@ function remember({flows, time}) {
     if (flowHistory.size > HISTORY_MAX) flowHistory.delete(flowHistory.keys().next().value);
   }
 }
+
+/** Note which endpoints are new, and which have ended. */
+function rememberEndpoints(endpoints, time) {
+  const running = new Set(endpoints.map(each => each.id));
+  for (const endpoint of endpoints) sightings.set(endpoint.id, {endpoint, since: sightings.get(endpoint.id)?.since ?? time});
+  for (const [id, sighting] of sightings) {
+    if (!running.has(id)) sighting.ended ??= time;
+    if (time - sighting.ended > ENDED_S) sightings.delete(id);
+  }
+}
+
+const isBeingNamed = ({id, labels_pending}) => labels_pending && said.now.time - sightings.get(id)?.since < NAMING_S;
 
 /** Format a time, with the date unless it is today. */
 function clock(seconds) {
@@ -49,11 +65,12 @@ class Graph {
   index = new Map();  // nodes by endpoint id, "host HOST NAME", "network NETWORK NAME", "attached NETWORK HOST" and "service NETWORK NAME"
 
   constructor() {
-    for (const endpoint of said.records.endpoints) this.addEndpoint(endpoint);
+    for (const endpoint of said.records.endpoints) if (!isBeingNamed(endpoint)) this.addEndpoint(endpoint);
     for (const container of said.stopped?.containers ?? []) this.addStopped(container);
+    for (const {endpoint, ended} of sightings.values()) if (ended && !endpoint.labels_pending) this.addEnded(endpoint, ended);
     for (const crash of said.now.status.crashed ?? []) this.addCrash(crash);
     for (const service of cluster.services.values()) this.addService(service);
-    const {flows = [], time} = trouble ? {} : said.traffic ?? {};
+    const {flows = [], time} = isPartFresh("traffic") && said.traffic || {};
     for (const flow of flows) this.addFlow(flow);
     for (const flow of flowHistory.values()) if (flow.seen !== time) this.addFlow(flow);
     for (const node of this.nodes.values()) Object.assign(node, health(node));
@@ -83,17 +100,30 @@ class Graph {
     return node;
   }
 
-  addEndpoint(endpoint) {
-    const member = cluster.hosts.get(endpoint.host_id), host = member?.name ?? "?", name = label(endpoint);
+  /** Return an endpoint's node, with the names of the endpoint, its host and its network. */
+  locate(endpoint) {
+    const host = cluster.hosts.get(endpoint.host_id)?.name ?? "?", name = label(endpoint);
     const network = cluster.networks.get(endpoint.network_id)?.name ?? "?";
-    const node = endpoint.is_host ? ensure(this.index, `attached ${network} ${host}`, this.node(this.group("network", network), `${name} (host)`))
+    const node = endpoint.kind === "host" ? ensure(this.index, `attached ${network} ${host}`, this.node(this.group("network", network), `${name} (host)`))
       : this.containerNode({name, host, network, project: projectOf(endpoint), service: composeService(endpoint)});
-    const container = ensure(node.running, `${host} ${name}`, {name, host, ips: [], networks: [], hostFailed: member?.state === "failed"});
+    node.badge ??= BADGES[endpoint.kind];
+    return {node, name, host, network};
+  }
+
+  addEnded(endpoint, time) {
+    if (!cluster.networks.has(endpoint.network_id) || compose(endpoint, "oneoff") === "True") return;
+    const {node, host} = this.locate(endpoint);
+    node.ended = {host, stopped_at: time};
+  }
+
+  addEndpoint(endpoint) {
+    const {node, name, host, network} = this.locate(endpoint), hostFailed = cluster.hosts.get(endpoint.host_id)?.state === "failed";
+    const container = ensure(node.running, `${host} ${name}`, {id: endpoint.id, name, host, ips: [], networks: [], hostFailed});
     container.ips.push(...endpoint.ips ?? []);
     container.networks.push(network);
     container.problem ||= container.hostFailed ? "its host has failed" : endpoint.why || endpoint.readiness_reason;
     container.condition ||= conditionOf(endpoint);
-    container.faulty ||= isFault(container.problem);
+    if (!container.faulty && isFault(container.problem)) Object.assign(container, {id: endpoint.id, faulty: true});
     this.index.set(endpoint.id, node);
   }
 
@@ -111,13 +141,13 @@ class Graph {
     this.index.set(key, node);
   }
 
-  /** A service shares the node of its backends if they have only one, or else gets its own. */
+  /** A service shares the node of its backends if they have only one, with the same name. So no change of backends hides its name. */
   addService(service) {
     const backends = unique(service.backends.map(each => this.index.get(each.id)).filter(Boolean));
     const groups = unique(backends.map(node => node.group));
     const group = groups.length === 1 ? groups[0] : this.group(service.project ? "project" : "network", service.project || service.network);
-    const shared = backends.length ? backends : group.nodes.filter(node => node.name === service.name && (node.stopped.size || node.crashes.length));
-    const node = shared.length === 1 ? shared[0] : this.node(group, service.name, "service");
+    const shared = backends.length ? backends : group.nodes.filter(node => node.name === service.name && !node.running.size);
+    const node = shared.length === 1 && shared[0].name === service.name ? shared[0] : this.node(group, service.name, "service");
     node.services.push(service);
     this.index.set(`service ${service.network} ${service.name}`, node);
     for (const backend of backends) if (backend !== node) this.link(node, backend, "backend");
@@ -131,15 +161,24 @@ class Graph {
     if (kind === "service") return this.index.get(`service ${network} ${name}`) ?? this.node(this.group("network", network), name, kind);
     // Each `docker compose run` has a new name, so those that have ended share a node.
     if (kind === "endpoint" && project) return this.index.get(`network ${network} ${name}`) ?? this.node(this.group("project", project), "one-off");
+    if (this.isUnnamed({name, network})) return this.node(this.group("network", network), "unnamed");
     return this.containerNode({name, network, host: hosts[0]});
+  }
+
+  /** Return whether a party is a container that is still being named, or that has since been named or has ended. */
+  isUnnamed({name, network}) {
+    return PROVISIONAL_NAME.test(name) && !this.index.has(`network ${network} ${name}`);
   }
 
   /** Each group has its own nodes for external callers and callees, which keeps their lines short. */
   addFlow(flow) {
-    const parties = [flow.from, flow.to], known = parties.map(party => this.partyNode(party, flow.network));
+    const parties = [flow.from, flow.to];
+    if (!FAILURES[flow.state] && parties.some(party => party.kind === "endpoint" && this.isUnnamed(party))) return;
+    const known = parties.map(party => this.partyNode(party, flow.network));
     const group = known.find(Boolean)?.group ?? this.group("network", flow.network);
     const ends = parties.map((party, i) => known[i] ?? this.node(group, EXTERNAL[party.kind] ?? party.name, i ? "callee" : "caller"));
     parties.forEach((party, i) => known[i] || ends[i].parties.add(party.name));
+    parties.forEach((party, i) => { if (party.stopped) ends[i].ended ??= {host: party.hosts[0]}; });
     ends[1].unresolved = flow.to.kind === "name";
     ends[1].unused ||= flow.to.kind === "unknown" && flow.state !== "past";
     this.link(...ends, flow.state).flows.push(flow);
@@ -177,6 +216,9 @@ function health(node) {
   }
   if (stopped.length && !down) return {level: "idle", status: stopped[0].finished ? "finished" : "stopped", where: lastRan(stopped[0])};
   if (service?.backends.length) return {level: service.level, status: `${service.ready} of ${service.backends.length} ready`, where: "service"};
+  // Only Docker says whether a stop was deliberate. Any other end is a problem if callers still need the endpoint.
+  const isMissed = node.edges.some(({to, state}) => to === node && ["unanswered", "unresolved"].includes(state));
+  if (node.ended && !down) return {level: isMissed ? "fail" : "idle", status: "ended", where: lastRan(node.ended)};
   if (service) return {level: down ? "fail" : "idle", status: "no backends", where: "service"};
   const several = parties.length > 10 ? "10+ addresses" : `${parties.length} addresses`;  // the daemon names only ten per port
   const where = parties.length > 1 ? several : parties.join();

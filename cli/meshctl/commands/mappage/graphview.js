@@ -2,6 +2,9 @@
 const GROUP_NODES = 64, NODES_MAX = 1200, EDGES_MAX = 2000, ALERTS = 12;  // maximum items drawn
 let layouts = {width: innerWidth};  // and for that width, `all` for the whole graph and `found` for the search
 
+const NODE_MARGINS_PX = 29;  // a node's padding and its mark
+const FLOW_HEADINGS = ["From", "To", "Port", "State", "Command"];
+
 const endsOf = item => item.edges ? [item] : [item.from, item.to];
 const itemOf = id => cluster.graph.nodes.get(id) ?? cluster.graph.edges.get(id);
 const pickable = id => ({"data-key": id, "data-item": id, "aria-pressed": view.item === id});
@@ -54,7 +57,8 @@ function showGraph(found) {
   const emphasis = item => !picked ? "" : related.has(item) ? "related" : "other";
   byId("graph").style.height = `${layout.height}px`;
   fill(byId("cards"), layout.cards.filter(card => graph.groups.has(card.group) && card.cells.some(cell => cell.taken)).map(drawCard));
-  fill(byId("nodes"), nodes.map(node => positioned(layout.cells.get(node.id), drawNode(node, emphasis))));
+  const titles = nodeTitles(nodes, layout);
+  fill(byId("nodes"), nodes.map(node => positioned(layout.cells.get(node.id), drawNode(node, titles.get(node.group).get(node.name), emphasis))));
   fill(byId("edges"), edges.slice(0, EDGES_MAX).reverse().map(edge => drawEdge(edge, layout, emphasis(edge))));
   showGraphNotes([
     !nodes.length && (found.words ? "Nothing matches the search" : "No container is attached yet"),
@@ -76,13 +80,22 @@ function drawCard(card) {
     el("strong", {}, name(group.name)), el("span", {class: "faint"}, group.kind === "project" ? "" : ` ${group.kind}`)));
 }
 
-function drawNode(node, emphasis) {
-  const {id, kind, level, status, where} = node, words = `${fullName(node)}: ${[status, where].filter(Boolean).join(", ")}`;
-  const lines = ["stopped", "finished"].includes(status) ? where.split(/ (?=until )/) : [where, status];
+/** Return each group's names, shortened to fit their nodes. */
+function nodeTitles(nodes, {cells}) {
+  const groups = new Map();
+  for (const node of nodes) ensure(groups, node.group, []).push(node);
+  return new Map([...groups].map(([group, own]) =>
+    [group, abbreviate(own.map(node => node.name), "bold 13px", cells.get(own[0].id).width - NODE_MARGINS_PX)]));
+}
+
+function drawNode(node, title, emphasis) {
+  const {id, kind, level, status, where, badge} = node, words = `${fullName(node)}: ${[badge, status, where].filter(Boolean).join(", ")}`;
+  const lines = ["stopped", "finished", "ended"].includes(status) ? where.split(/ (?=until )/) : [where, status];
   const mark = MARKS[level] ?? {finished: "✓", stopped: "■"}[status] ?? "";
   const classes = `${kind} ${node.running.size > 1 ? "replicas" : ""} ${emphasis(node)}`;
   return el("button", {...pickable(id), class: classes, "data-level": level, title: words, "aria-label": words},
-    el("strong", {}, el("i", {}, mark), name(node.name)), ...lines.map(line => el("span", {}, name(line))));
+    el("strong", {}, el("i", {}, mark), name(title)),
+    ...lines.map((line, i) => el("span", {}, i === 1 && badge ? el("b", {}, badge) : "", name(line))));
 }
 
 /** Draw an edge. A node that calls much of another group, as Prometheus does, has one line to that card until it is picked. */
@@ -120,34 +133,35 @@ function showAlerts() {
 
 /** Describe a node or an edge: its containers and services, and its flows with their commands. */
 function itemDetails(item) {
-  const flows = (item.edges ?? [item]).flatMap(edge => edge.flows).sort(byState);
+  const flows = (item.edges ?? [item]).flatMap(edge => edge.flows.map(flow => ({...flow, callee: edge.to}))).sort(byState);
   const lines = [el("strong", {}, name(endsOf(item).map(fullName).join(" → ")), item.status ? `: ${item.status}` : "")];
   if (item.edges) lines.push(...nodeDetails(item));
   if (item.state === "backend") lines.push("This is a backend of the service. Calls to the service end at the service's node.");
-  const head = el("tr", {}, ...["From", "To", "Port", "State", "Command"].map(word => el("th", {}, word)));
   if (flows.length > ROWS) lines.push(`${ROWS} of ${count(flows.length, "flow")}. meshctl flows lists the others.`);
-  return [...lines.map(line => el("div", {}, line)), ...flows.length ? [el("table", {}, head, ...flows.slice(0, ROWS).map(flowRow))] : []];
+  return [...lines.map(line => el("div", {}, line)), ...flows.length ? [el("table", {class: "stackable"}, headingRow(FLOW_HEADINGS), ...flows.slice(0, ROWS).map(flowRow))] : []];
 }
 
-function nodeDetails({running, stopped, crashes, services, group, status}) {
+function nodeDetails(node) {
+  const {running, stopped, crashes, services, ended} = node;
   const lines = [
     ...crashes.map(each => `${each.name} on ${each.host}: ${each.reason}`),
     ...[...stopped.values()].map(each => `${each.name} ${lastRan(each)}${each.exit_code == null ? "" : ` (exit code ${each.exit_code})`}`),
     ...[...running.values()].sort((a, b) => !a.problem - !b.problem).map(each => `${each.name} on ${each.host}, ${each.ips.join(", ")}: ${each.problem || "ready"}`),
   ];
+  if (ended && !lines.length) lines.push(`It ${lastRan(ended)}`);
   if (lines.length > BACKENDS) lines.splice(BACKENDS, Infinity, `and ${lines.length - BACKENDS} more`);
   lines.push(...services.map(each => `Service ${each.name} on ${each.network}: ${[...each.ips, ...each.ports].join(", ")}`));
-  // A stopped container often has no flow to supply the command, so trace from a neighbour.
-  const [target] = stopped.values(), neighbours = target && !running.size && status !== "finished" ? group.nodes.flatMap(node => [...node.running.values()]) : [];
-  const source = neighbours.find(each => each.networks.includes(target.network));
-  const safe = source && [source, target].every(each => /^\w[\w.-]*$/.test(each.name));
-  return [...lines.map(name), ...safe ? [el("span", {}, `On ${source.host}: `, el("code", {}, `meshctl trace ${source.name} ${target.name}`))] : []];
+  return [...lines.map(name), ...nodeCommands(node).slice(0, BACKENDS).map(each => commandLine(each))];
 }
 
 function flowRow(flow, i) {
-  const counts = ["open", "closed", "unanswered", "denied_packets"].filter(key => flow[key]).map(key => `${flow[key]} ${key.replace("denied_", "")}`);
-  const state = flow.seen ? `last seen ${clock(flow.seen)} (${flow.was} then)` : `${FAILURES[flow.state]?.join(" ") ?? flow.state}: ${counts.join(", ") || "no address"}`;
-  const commands = el("div", {}, flow.trace && flow.trace_host ? `On ${flow.trace_host}: ` : "", el("code", {}, flow.trace));
-  if (flow.remedy && !flow.seen) commands.append(el("div", {}, "To allow it: ", el("code", {}, flow.remedy)));
-  return row(i, name(flow.from.name), name(flow.to.name), name(flow.via ? `${flow.port} via ${flow.via}` : flow.port), state, commands);
+  const counts = [
+    ...["open", "closed", "unanswered"].filter(key => flow[key]).map(key => `${flow[key]} ${key}`),
+    ...[[flow.denied_packets, "dropped"], [flow.audited_packets, "audited"]].filter(([packets]) => packets).map(([packets, verb]) => `${count(packets, "packet")} ${verb}`),
+  ];
+  const state = flow.seen ? `last seen ${clock(flow.seen)} (${flow.was} then)` : [FAILURES[flow.state]?.join(" ") ?? flow.state, counts.join(", ")].filter(Boolean).join(": ");
+  const examine = flowCommand(flow, flow.callee);
+  const commands = el("div", {}, examine ? commandLine(examine) : "", flow.remedy && !flow.seen ? commandLine({text: flow.remedy}, "To allow it: ") : "");
+  const ends = [flow.from, flow.to].map(party => name(party.stopped ? `${party.name} (stopped)` : party.name));
+  return stackableRow(i, FLOW_HEADINGS, [...ends, name(flow.via ? `${flow.port} via ${flow.via}` : flow.port), state, commands]);
 }

@@ -14,7 +14,7 @@ function problemItem({key, level, text, remedy, hosts}) {
   const line = el("div", {}), more = hosts.size - 5, repeated = remedy && text.endsWith(`: ${remedy}`);
   [...hosts].slice(0, 5).forEach((host, i) => line.append(i ? ", " : "", hostLink(host)));
   line.append(more > 0 ? ` and ${count(more, "other")}` : "", hosts.size ? ": " : "", name(repeated ? text.slice(0, -remedy.length - 2) : text));
-  if (remedy) line.append(" → ", el("code", {}, remedy));
+  if (remedy) line.append(" → ", el("code", {tabindex: 0}, remedy));
   return el("li", {"data-key": key}, el("span", {class: `mark ${level}`, role: "img", "aria-label": level === "fail" ? "Failure" : "Warning"}, MARKS[level]), line);
 }
 

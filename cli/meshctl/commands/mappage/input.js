@@ -1,4 +1,6 @@
 /* --- user input --- */
+let opener = null;  // the element that had the focus before the panel
+
 function look(changed) {
   Object.assign(view, {rows: ROWS}, changed);
   if ("words" in changed) delete layouts.found;
@@ -19,6 +21,7 @@ document.addEventListener("click", event => {
     close();  // a search may hide the item
     look({tab: "graph", item});
   }
+  if (item && !event.detail) focusPanel();  // a key has caused this click
   if (tab) {
     scrollTo(0, 0);
     look({tab});
@@ -30,10 +33,22 @@ document.addEventListener("click", event => {
   if (network) look({network: network === view.network ? "" : network});
   if (service) look({service: service === view.service ? "" : service});
 });
+
+/** Move the focus to the panel, which Tab would reach only after every node and line. */
+function focusPanel() {
+  if (!byId("picked").hidden) byId("picked").focus();
+}
+
 function close() {
+  const hasFocus = byId("picked").contains(document.activeElement);
   byId("search").value = "";
   look({words: "", ...UNPICKED});
+  if (hasFocus) (opener?.isConnected ? opener : byId("search")).focus();
 }
+document.addEventListener("focusin", ({target}) => {
+  if (!byId("picked").contains(target)) opener = target;
+  if (target.matches("code")) getSelection().selectAllChildren(target);  // ready for Ctrl-C
+});
 byId("close").addEventListener("click", close);
 document.addEventListener("keydown", event => {
   if (event.key === "Escape") close();
@@ -75,6 +90,7 @@ byId("edges").addEventListener("keydown", event => {
   if (!["Enter", " "].includes(event.key)) return;
   event.preventDefault();
   look({item: event.target.dataset.item});
+  focusPanel();
 });
 function rearrange() {
   layouts = {width: innerWidth};

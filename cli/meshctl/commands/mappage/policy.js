@@ -1,20 +1,34 @@
 /* --- the view of the policy --- */
+const POLICY_HEADINGS = ["From", "To", "Ports", "Verdict", "Packets", "Last packet", "To allow it"];
+
 /** Show each isolated network: the flows that its rules allow, and those that were denied. */
 function showFlows() {
   const picked = cluster.networks.get(view.network), {networks = [], warnings = []} = said.flows ?? {};
   const shown = networks.filter(each => !picked || each.name === picked.name);
   byId("no-policy").hidden = shown.length > 0;
-  fill(byId("flows"), shown.map(({name: network, isolated, flows, total}) => {
-    const denied = flows.filter(flow => flow.verdict !== "allowed");
+  fill(byId("flows"), shown.map(({name: network, isolated, flows: given, total}) => {
+    const flows = given.map(flow => ({...flow, from: partyName(network, flow.from), to: partyName(network, flow.to)}));
+    const first = Math.min(...flows.map(flow => flow.first_seen ?? Infinity));
     const notes = [`Isolated: ${isolated.join(", ")}`, ...warnings];
     if (total > flows.length) notes.push(`${flows.length} of ${count(total, "flow")} are drawn`);
+    if (first < Infinity) notes.push(`Packets are counted since ${clock(first)}`);
     if (!total) notes.push("No rule allows anything, and nothing has been denied");
-    const rows = denied.map((flow, i) => row(i, name(flow.from), name(flow.to), flow.ports, flow.verdict, flow.packets.toLocaleString("en"), el("code", {}, flow.remedy)));
-    const head = el("tr", {}, ...["From", "To", "Ports", "Verdict", "Packets", "To allow it"].map(word => el("th", {}, word)));
     return el("div", {"data-key": network}, el("h3", {}, name(network)), el("p", {class: "faint"}, name(`${notes.join(". ")}.`)),
       el("div", {class: "scroll", tabindex: 0, role: "region", "aria-label": `Flows on ${network}`},
-        total ? drawFlows(flows) : "", denied.length ? el("table", {}, el("thead", {}, head), el("tbody", {}, ...rows)) : ""));
+        ...total ? [drawFlows(flows), el("table", {class: "stackable"}, headingRow(POLICY_HEADINGS), ...flows.map(policyRow))] : []));
   }));
+}
+
+/** Complete the name of a Compose service to PROJECT/SERVICE, because a rule may use either for the same containers. */
+function partyName(network, word) {
+  const isThere = ({running, stopped}) => [...running.values()].some(each => each.networks.includes(network)) || [...stopped.values()].some(each => each.network === network);
+  const [node, other] = [...cluster.graph.nodes.values()].filter(each => each.name === word && isThere(each));
+  return node?.group.kind === "project" && !other ? fullName(node) : word;
+}
+
+function policyRow({from, to, ports, verdict, packets, last_seen: last, remedy}, i) {
+  const counted = [packets ? packets.toLocaleString("en") : "", last ? clock(last) : ""];
+  return stackableRow(i, POLICY_HEADINGS, [name(from), name(to), ports, verdict, ...counted, remedy ? commandLine({text: remedy}) : ""]);
 }
 
 /** Draw callers on the left and callees on the right. Each flow has its own row in between, for its label. */
@@ -40,8 +54,9 @@ function drawFlows(given) {
       el("polygon", {points: `${end},${tip} ${end - 10},${tip - 4} ${end - 10},${tip + 4}`}),
       ...box(start, y, LABEL, 22, cut(`${mark} ${ports}${packets ? `: ${packets.toLocaleString("en")} ${verdict === "audit" ? "audited" : verdict}` : ""}`, 38)));
   });
+  const titles = abbreviate([...left.keys(), ...right.keys()], "14px", NODE - 10);
   const nodes = [[left, 1], [right, end]].flatMap(([places, x]) => [...places].map(([word, y]) =>
-    el("g", {class: "node"}, ...box(x, y, NODE, 30, cut(word === "*" ? "anything" : word, 20)))));
+    el("g", {class: "node"}, el("title", {}, word), ...box(x, y, NODE, 30, word === "*" ? "anything" : titles.get(word)))));
   const words = flows.map(({from, to, verdict, ports}) => `${from} to ${to}, ${ports}: ${verdict}`).join("; ");
   return el("svg", {viewBox: `0 0 ${WIDTH} ${height}`, role: "img", "aria-label": words}, ...lines, ...nodes);
 }

@@ -25,7 +25,7 @@ function showTables({lit, endpoints}) {
     host.id, name(host.name), [notes(host), ...roles(host)].join("; "), host.address, rtt(host).join(), host.path_mtu ? String(host.path_mtu) : "",
     host.endpoints.length.toLocaleString("en"), host.version, name(host.problems.join("; ")))));
   fill(byId("endpoint-rows"), endpoints.slice(0, view.rows).map(each => row(
-    each.id, name(label(each)), (each.ips ?? []).join(", "), name(networks.get(each.network_id)?.name ?? each.network_id),
+    each.id, name(label(each) + (BADGES[each.kind] ? ` (${BADGES[each.kind]})` : "")), (each.ips ?? []).join(", "), name(networks.get(each.network_id)?.name ?? each.network_id),
     name(hosts.get(each.host_id)?.name ?? each.host_id), each.why ? `stale: ${each.why}` : each.readiness_reason ? `up, but ${each.readiness_reason}` : "up",
     name(labels(each).join(", ")))));
   byId("shown").textContent = `${count(Math.min(view.rows, endpoints.length), "endpoint")} of ${endpoints.length.toLocaleString("en")}`;

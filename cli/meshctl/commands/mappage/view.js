@@ -35,7 +35,7 @@ function render() {
 }
 
 function showView() {
-  showVerdict();
+  showBanner();
   for (const tab of document.querySelectorAll("[data-tab]")) tab.setAttribute("aria-current", tab.dataset.tab === view.tab);
   for (const panel of document.querySelectorAll("[data-view]")) panel.hidden = panel.dataset.view !== view.tab;
   if (!cluster) return;

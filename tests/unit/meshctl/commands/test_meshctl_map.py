@@ -5,6 +5,7 @@ import base64
 import hashlib
 import http.client
 import json
+import os
 import re
 import signal
 import socket
@@ -16,7 +17,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from meshctl.commands.map import is_literal_host
+from meshctl.commands.map import is_literal_host, render_page
+from meshd.core.state.attachments import CLIENT_IFNAME, GUEST_IFNAME
 from tests.support.answers import HOST1, STATUS
 
 EVIL = "</script><script>alert(1)</script><!-- \u202e\U0001f980 @policy@ @data@ --> \"'&"
@@ -72,8 +74,29 @@ def test_the_page_says_why_it_lacks_flows_or_stopped_containers(cluster, meshctl
     assert meshctl("map", str(file)).exit_code == 0
     found = data_of(file.read_text())
     assert found["traffic"]["flows"] == found["stopped"]["containers"] == []
-    assert "Connections are not shown" in found["traffic"]["warnings"][0]
-    assert found["stopped"]["warnings"] == ["Stopped containers are not shown: meshd is starting"]
+    assert (found["traffic"]["error"], found["stopped"]["error"]) == (
+        "nothing is at /v1/flows",
+        "meshd is starting",
+    )
+
+
+@pytest.mark.slow
+def test_a_dash_writes_the_page_to_standard_output_in_any_locale(cluster, meshctl, tmp_path):
+    command = [sys.executable, "-m", "meshctl", "--socket", str(cluster.path), "map", "-"]
+    folder = tmp_path / "empty"
+    folder.mkdir()
+    env = os.environ | {"PYTHONIOENCODING": "ascii"}
+    page = subprocess.run(command, capture_output=True, check=True, cwd=folder, env=env).stdout.decode()
+    assert page == render_page(data_of(page))
+    assert not [*folder.iterdir()]
+    assert meshctl("-o", "json", "map", "-").exit_code == 2
+
+
+def test_guests_clients_and_attached_hosts_are_marked(cluster, meshctl):
+    ifnames = GUEST_IFNAME, CLIENT_IFNAME, "moxb1b1b1b1", "eth0"
+    cluster.answers["GET /v1/endpoints"] = 200, [ENDPOINT | {"ifname": each} for each in ifnames]
+    endpoints = data_of(meshctl("map", "-").stdout)["records"]["endpoints"]
+    assert [each.get("kind") for each in endpoints] == ["guest", "client", "host", None]
 
 
 def test_the_page_loads_nothing_and_runs_only_its_own_script(cluster, meshctl, tmp_path):
@@ -133,7 +156,7 @@ def test_it_is_served_to_whoever_has_the_url_until_ctrl_c(cluster):
             assert [ask(url.path, method)[0].status for method in ("POST", "PUT", "DELETE")] == [501] * 3
             cluster.answers["GET /v1/status"] = 503, {"error": "it is starting"}
             answer, refused = ask(url.path + "now")
-            assert (answer.status, json.loads(refused)) == (502, {"error": "it is starting"})
+            assert (answer.status, refused) == (502, "it is starting")
             assert {request.method for request in cluster.requests} == {"GET"}
         finally:
             running.send_signal(signal.SIGINT)
@@ -195,16 +218,17 @@ def test_no_answer_is_cached_or_framed_or_gives_the_url_away(served, cluster, pa
     del cluster.answers["GET /v1/networks"]
     (first, *headers), body = served(path, host)
     is_page = (path, status) == ("{}", 200)
+    other_type = "application/json" if status == 200 else "text/plain; charset=utf-8"
     assert int(first.split()[1]) == status
     assert set(headers) >= {
-        f"Content-Type: {'text/html; charset=utf-8' if is_page else 'application/json'}",
+        f"Content-Type: {'text/html; charset=utf-8' if is_page else other_type}",
         f"Content-Length: {len(body)}",
         "X-Content-Type-Options: nosniff",
         "Referrer-Policy: no-referrer",
         "Cache-Control: no-store",
     }
     assert any(line.endswith("; frame-ancestors 'none'") for line in headers) == is_page
-    assert data_of(body.decode()) == {} if is_page else "error" in json.loads(body)
+    assert data_of(body.decode()) == {} if is_page else body.startswith(b"{") == (status == 200)
 
 
 @pytest.mark.parametrize("at", ["127.0.0.1:0", "[::1]:0"])
