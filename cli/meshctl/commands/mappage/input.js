@@ -43,7 +43,7 @@ function close() {
   const hasFocus = byId("picked").contains(document.activeElement);
   byId("search").value = "";
   look({words: "", ...UNPICKED});
-  if (hasFocus) (opener?.isConnected ? opener : byId("search")).focus();
+  if (hasFocus) (opener?.isConnected ? opener : document.querySelector("[aria-current=true]")).focus();
 }
 document.addEventListener("focusin", ({target}) => {
   if (!byId("picked").contains(target)) opener = target;
