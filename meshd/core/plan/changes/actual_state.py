@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Set
 from typing import Any
 
-from meshd.core.plan import objects
+from meshd.core.plan import names, objects
 from meshd.core.plan.changes import ops, set_operations
 from meshd.core.plan.network_state import (
     DesiredNetworkState,
@@ -100,8 +100,11 @@ class ActualState:
             set_operations.drop_devices(self.unwanted, gone)
             self._fdb_by_port = _fdb_by_port(self.kernel)
             return
-        # Containers' veths have no addresses or routes on the host; only --host-access devices do.
-        hosts = {link.name for link in links if not objects.made_by_attach(link)}
+        # Containers' veths have no addresses or routes on the host; only the host's own devices do.
+        # A dump does not show a veth's peer, so only the name tells them apart.
+        hosts = {
+            link.name for link in links if not link.name.startswith((names.VETH, names.CONTAINER_DEVICE))
+        }
         entries = [key for name in gone for key in self._fdb_by_port.pop(name, ())]
         for kernel in (self.kernel, self.unwanted):
             if hosts:

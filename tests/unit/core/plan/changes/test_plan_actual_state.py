@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds, ops
+from meshd.core.plan.changes.actual_state import ActualState
 from meshd.core.plan.changes.rowevents import FdbNeighEvent, fdb_recreation_ops
 from meshd.core.plan.desired import desired_kernel_state, desired_state_by_network
 from meshd.core.plan.elements import build_element
@@ -16,6 +17,7 @@ from meshd.core.plan.objects import (
     FdbTarget,
     KernelDump,
     KernelObjects,
+    Link,
     NeighKey,
 )
 from meshd.errors import KernelError
@@ -247,6 +249,15 @@ def test_disabled_deletions_keep_an_old_gateway_address_but_not_an_old_local_mac
 
 
 # --- devices -------------------------------------------------------------------------------------------------------
+def test_deleted_host_device_takes_its_address_along_although_a_dump_names_no_peer():
+    device, state = names.host(BLUE), ActualState()
+    dumped = KernelObjects(links={device: Link(device, "veth", alias="", mtu=1450)})
+    dumped.addrs[Addr(device, ip4("10.1.0.9"), 20)] = None
+    state.replace(dumped, KernelObjects())
+    state.drop_devices({device})
+    assert state.kernel == state.unwanted == KernelObjects()
+
+
 def test_failed_operation_keeps_cached_devices_except_an_unverified_veth():
     bench = running()
     links = dict(bench.cache.have.links)
