@@ -68,6 +68,14 @@ def follow(site, advice):
 # --- settings -----------------------------------------------------------------------------------------------
 
 
+def serves_metrics(namespace, address, port):
+    with socket_in(namespace, address, "tcp") as prometheus:
+        prometheus.settimeout(NOTICED_S)
+        prometheus.connect((address, port))
+        prometheus.sendall(b"GET /metrics HTTP/1.1\r\nHost: host1\r\n\r\n")
+        return prometheus.recv(100).startswith(b"HTTP/1.1 200")
+
+
 @remedy("metrics")
 def test_metrics_are_served_at_a_free_port(site):
     host = site.host
@@ -81,11 +89,28 @@ def test_metrics_are_served_at_a_free_port(site):
         host.configure(metrics={"listen": f"{host.address}:9948"})
         run(host, command)
         all_is_well(site)
-    with socket_in(site.lab.lan, host.address, "tcp") as prometheus:
-        prometheus.settimeout(NOTICED_S)
-        prometheus.connect((host.address, 9948))
-        prometheus.sendall(b"GET /metrics HTTP/1.1\r\nHost: host1\r\n\r\n")
-        assert prometheus.recv(100).startswith(b"HTTP/1.1 200")
+    assert serves_metrics(site.lab.lan, host.address, 9948)
+
+
+@remedy("metrics")
+def test_metrics_are_served_without_a_restart_once_the_port_is_free(site):
+    host = site.host
+    with socket_in(host.ns, host.address, "tcp") as other_program:
+        other_program.bind((host.address, 9949))
+        other_program.listen()
+        restart(host, metrics={"listen": f"{host.address}:9949"})
+        command = printed(host, r"metrics are not served .* stop the program that uses the port \((.*?)\)")
+        assert f"{host.address}:9949" in run(host, command)
+    all_is_well(site)
+    assert serves_metrics(site.lab.lan, host.address, 9949)
+
+
+def test_metrics_are_served_at_an_address_that_appears_after_the_start(site):
+    host, address = site.host, "198.51.100.7"
+    restart(host, metrics={"listen": address})
+    run(host, f"ip address add {address}/32 dev lo")
+    assert serves_metrics(host.ns, address, 9947)
+    run(host, f"ip address del {address}/32 dev lo")
 
 
 @remedy("namesakes")

@@ -8,6 +8,7 @@ import trio.testing
 
 from meshd.api import metrics, metricsport
 from meshd.config import MetricsSettings, Settings
+from meshd.system.agent.alarms import ActiveAlarms
 
 
 def cluster_at(port):
@@ -45,13 +46,17 @@ async def test_metrics_and_readiness_are_served_and_nothing_that_changes_or_name
         nursery.cancel_scope.cancel()
 
 
-async def test_a_port_that_another_has_is_an_alarm_and_no_end():
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
+async def test_busy_port_raises_one_alarm_and_is_served_once_it_is_free(mock_clock, nursery):
+    events = []
+    with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         cluster = cluster_at(port)
-        await metricsport.serve(cluster, metrics.MetricsPage([]))
-    (alarm,), _ = cluster.alarms.report.call_args
-    assert alarm.kind.code == "metrics"
-    assert alarm.text.startswith(f"metrics are not served at 127.0.0.1 port {port}: Address already in use")
+        cluster.alarms = ActiveAlarms(lambda kind, **_: events.append(kind))
+        nursery.start_soon(metricsport.serve, cluster, metrics.MetricsPage([]))
+        for _ in range(3):
+            await trio.testing.wait_all_tasks_blocked()
+            assert f"at 127.0.0.1 port {port}: Address already in use; stop the" in cluster.alarms["metrics"]
+            mock_clock.jump(2 * metricsport.RETRY_S)
+    await trio.testing.wait_all_tasks_blocked()
+    assert (events, cluster.alarms) == (["alarm"], {})
+    assert (await ask(port, "GET /healthz")).startswith("HTTP/1.1 200")
