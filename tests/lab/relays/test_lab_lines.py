@@ -2,6 +2,7 @@
 
 import itertools
 import subprocess
+import time
 
 import pytest
 
@@ -9,12 +10,13 @@ from meshctl.lab import wires
 from meshctl.lab.homes import Home
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import Ping
+from meshd.core.node.pathmtu import NARROW_AGAIN_S
 from meshd.core.plan import tunnel
 from meshd.model import text_ip
 from tests.lab import wireguard
-from tests.lab.lines import LongLine, forward_ports, named_token, publish
+from tests.lab.lines import PPPOE_MTU, LongLine, forward_ports, named_token, pppoe, publish
 from tests.lab.sites import RESUMES_S, TWO_SERVERS, carries, member, reaches, relay_of, sites, talk
-from tests.support.advice import ends
+from tests.support.advice import ends, printed
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
 
@@ -116,6 +118,27 @@ def test_large_datagrams_leave_a_home_whose_own_interface_is_too_small(tmp_path,
             ping = [*wires.netns_prefix(other.ns), "ping", "-nq", "-c1", "-W1", "-s3000", target]
             wait_for(" ".join(ping), RESUMES_S, lambda ping=ping: not subprocess.call(ping))
             assert carries(other, home)
+
+
+def test_server_without_containers_relays_to_a_dsl_line_and_reports_it_only_if_it_drops_fragments(tmp_path):
+    with sites(tmp_path, 3, (Home(1, (2,)), Home(2, (3,), random_ports=True)), bare=True) as site:
+        server, one, far = site.hosts
+        pppoe(site, far)
+        for host in site.hosts:
+            site.join(host)
+        source, target = site.containers("blue", one, far)
+        ping = [*wires.netns_prefix(source.ns), "ping", "-nq", "-c1", "-W1", "-s3000", target.v4]
+        wait_for("a large ping", RESUMES_S, lambda: not subprocess.call(ping))
+        time.sleep(3 * NARROW_AGAIN_S)  # the second measurement tests fragments
+        assert member(server, far)["path_mtu"] == PPPOE_MTU
+        assert not [each for host in site.hosts for each in host.events() if each["kind"] == "mtu-mismatch"]
+
+        drop = "chain in { type filter hook prerouting priority -500; ip frag-off & 0x3fff != 0 drop; };"
+        wires.nft(site.switch(far), f"table ip fragments {{ {drop} }}")
+        server.json("reload")
+        assert printed(server, r"the path from host1 to host3 carries (\d+) bytes") == str(PPPOE_MTU)
+        wires.nft(site.switch(far), "delete table ip fragments")
+        ends(server)
 
 
 def test_a_site_with_a_new_ipv6_address_is_found_by_its_name_through_a_firewall(tmp_path):

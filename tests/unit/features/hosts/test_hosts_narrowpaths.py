@@ -61,7 +61,7 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
     assert len(rounds) == expected + 2
 
 
-async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
+async def test_narrow_path_always_gets_a_route_but_limits_only_the_networks_in_use():
     host, other = World(2).hosts
     written = []
     host.kernel.tunnel_routes = SimpleNamespace(
@@ -71,11 +71,24 @@ async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
     host.node.paths[other.me] = MeasuredPath(other.me, 1400, 1500)
     blue, paths = await create_network(host, NetworkRequest("blue")), PathMtuAdjuster(host, ServiceIndex())
     await paths.look()
-    assert (written, paths.ruleset.wanted()) == ([], {})
+    assert (written, paths.ruleset.wanted()) == ([{host.hosts[other.me].vtep: 1400}], {})
     host.networks_in_use = lambda: {blue.id}
     await paths.look()
     assert written[-1] == {host.hosts[other.me].vtep: 1400}
     assert paths.ruleset.key("limited", forwarding_source_mac(other.me)) in paths.ruleset.wanted()
+
+
+async def test_host_without_containers_keeps_a_route_until_the_path_is_measured_as_wide():
+    host, other = World(2).hosts
+    host.kernel.tunnel_routes = SimpleNamespace(copies=lambda *_: [])
+    host.kernel.second_pass = lambda *_: None
+    paths = PathMtuAdjuster(host, ServiceIndex())
+    for measured, expected in ((1492, {other.me: 1492}), (None, {other.me: 1492}), (1500, {})):
+        host.node.paths.clear()
+        if measured:
+            host.node.paths[other.me] = MeasuredPath(other.me, measured, 1500)
+        await paths.look()
+        assert paths._mtus == expected
 
 
 async def test_a_published_service_clamps_the_clients_of_hosts_on_wide_paths_too():
