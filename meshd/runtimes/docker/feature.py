@@ -123,9 +123,11 @@ class DockerFeature(Feature):
         return self.ctx is not None and self.ctx.container_names.is_docker_down()
 
     def _has_outage_alarm(self) -> bool:
-        """Return whether Docker is down and had containers, so that an alarm of its own says so."""
-        names = self.ctx.container_names if self.ctx else None
-        return names is not None and names.is_docker_down() and names.crashes.expects_containers()
+        """Return whether Docker hangs, or is down and had containers, so that it has an alarm of its own."""
+        if self.ctx is None:
+            return False
+        names = self.ctx.container_names
+        return bool(names.docker_silent_s) or (names.is_docker_down() and names.crashes.expects_containers())
 
     @on_demand
     async def load(self) -> "DockerContext":
@@ -247,7 +249,8 @@ class DockerFeature(Feature):
             names = self.ctx.container_names
             names.describer.review(is_docker_down=names.is_docker_down())
             names.review()
-            await names.crashes.review_outage(is_docker_down=names.is_docker_down())
+            has_exited = names.is_docker_down() and not names.docker_silent_s  # a hang ends no container
+            await names.crashes.review_outage(is_docker_down=has_exited)
             await self._update_split_projects_alarm()
 
     @on_demand

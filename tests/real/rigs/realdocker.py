@@ -117,6 +117,16 @@ class Engine:
         """End dockerd as the kernel's out-of-memory killer would."""
         self._end(signal.SIGKILL)
 
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Suspend dockerd. Its socket still takes connections, and its containers keep running."""
+        assert self._dockerd is not None
+        self._dockerd.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._dockerd.send_signal(signal.SIGCONT)
+
     def _end(self, number: signal.Signals) -> None:
         if self._dockerd is not None:
             self._dockerd.send_signal(number)

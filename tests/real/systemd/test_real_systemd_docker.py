@@ -412,6 +412,20 @@ def test_names_are_found_after_the_advice_for_a_daemon_that_may_not_read_them(
         )
 
 
+@pytest.mark.remedy("docker-hung")
+def test_hung_docker_runs_containers_again_after_the_advice(lan: BootedLan) -> None:
+    first, second = lan.hosts
+
+    def advice() -> list[str]:
+        return re.findall("Docker hangs.*: (.*)", first.sh("meshctl status", check=False))
+
+    first.sh("systemctl kill --kill-who=main --signal=STOP docker")
+    wait_for("the alarm", lambda: bool(advice()), 90 + DOCKER_S)
+    first.sh(*advice())
+    wait_for("the end of the alarm", lambda: not advice(), UNIT_S)
+    first.sh(f"docker run --rm --network {NETWORK} {IMAGE} ping -c 1 -w 20 {address(second)}")
+
+
 SURVEY = """
 import http.client, json, socket
 api = http.client.HTTPConnection("meshd")

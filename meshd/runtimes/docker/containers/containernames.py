@@ -54,6 +54,8 @@ RETRY_S = 5.0
 LINE_MAX_BYTES = 1 << 20
 ALARM = AlarmKind("docker-names", check="names")
 PATIENCE_S = 15.0  # a restart of Docker or of the helper raises no alarm
+HUNG = AlarmKind("docker-hung", check="containers")
+HUNG_S = 60.0  # an overloaded Docker may take many seconds to answer
 SILENT = "Docker does not answer, so meshd "
 UNREAD = "cannot read container names"
 RESTART = "systemctl restart meshd"
@@ -92,6 +94,7 @@ class ContainerNameSync:
         self._reply_routes = ReplyRoutes(cluster, service_table, self._add_routes_via_helper)
         self._failure: Exception | None = None  # why the names cannot be read
         self._failing_since = math.inf
+        self._silent_s = 0.0  # for how long Docker has left this daemon's own request unanswered
 
     async def run(self) -> None:
         """Follow the container names for ever, reconnecting if the engine or the helper is down."""
@@ -106,6 +109,9 @@ class ContainerNameSync:
             nursery.start_soon(self.crashes.run)
             if direct:
                 nursery.start_soon(self._keep_following_source, self._follow_engine, True)
+                nursery.start_soon(
+                    engine.watch_for_hang, self._cluster.settings.docker.socket, self._note_silence
+                )
             await self._keep_following_source(self._follow_helper, not direct)
 
     async def _keep_following_source(self, follow: Callable[[], Awaitable[None]], is_source: bool) -> None:
@@ -133,8 +139,16 @@ class ContainerNameSync:
                     wakeups.aligned_deadline_after(RETRY_S) if trio.current_time() < began + RETRY_S else 0
                 )
 
+    async def _note_silence(self, seconds: float) -> None:
+        self._silent_s = seconds
+
+    @property
+    def docker_silent_s(self) -> float:
+        """For how long Docker has accepted a request without answering it, or 0."""
+        return max(self._silent_s, self.proxies.docker_silent_s)
+
     def review(self) -> None:
-        """Raise the alarm docker-names if Docker's containers have been without names for a while."""
+        """Raise an alarm if Docker hangs, or if its containers have been without names for a while."""
         cluster = self._cluster
         now = trio.current_time()
         if any(cluster.store.live(Kind.DOCKER_NETWORK)) and self._socket.exists():
@@ -142,7 +156,8 @@ class ContainerNameSync:
         # Endpoints that were rebuilt from the kernel do not count: the host may have no Docker at all.
         has_docker = any(each.owner.startswith(f"{OWNER}/") for each in cluster.attachments.values())
         has_docker |= self.crashes.expects_containers() and not self.is_docker_down()  # else see docker-down
-        alarm = self._alarm() if has_docker else None
+        cluster.alarms.update(HUNG, _hang_alarm() if self.docker_silent_s >= HUNG_S else None)
+        alarm = self._alarm() if has_docker and not self.docker_silent_s else None
         self._failing_since = min(self._failing_since, now) if alarm else math.inf
         is_denied = cluster.settings.docker.names and isinstance(self._failure, PermissionError)
         cluster.alarms.update(ALARM, alarm if is_denied or now - self._failing_since >= PATIENCE_S else None)
@@ -276,6 +291,15 @@ class ContainerNameSync:
             self._projects.containers_removed(lambda id_: id_ == facts.container)
         else:
             self._projects.container_changed(facts.container, facts.labels or {}, running=bool(facts.running))
+
+
+def _hang_alarm() -> Alarm:
+    return HUNG(
+        f"Docker hangs: it accepts connections, but has not answered for {HUNG_S:g} seconds or more",
+        "see why with `journalctl -u docker`, then restart it, which stops its containers unless "
+        "live-restore is on",
+        remedy="systemctl restart docker",
+    )
 
 
 def _first_exception(error: Exception) -> Exception:

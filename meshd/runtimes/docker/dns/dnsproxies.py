@@ -39,7 +39,14 @@ from meshd.runtimes.docker import binding
 from meshd.runtimes.docker.dns import dnswarning, shortnames
 from meshd.runtimes.docker.dns.watchedlookups import DomainRuleLookups
 from meshd.runtimes.docker.helper import engine, sandboxes
-from meshd.runtimes.docker.helper.helperlink import Described, EngineState, HelperError, HelperLink, Verb
+from meshd.runtimes.docker.helper.helperlink import (
+    Described,
+    EngineSilence,
+    EngineState,
+    HelperError,
+    HelperLink,
+    Verb,
+)
 from meshd.runtimes.docker.helper.sandboxes import ContainerDnsInfo, ContainerNameIndex
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent import wakeups
@@ -310,6 +317,7 @@ class DnsProxies:
         self.link: HelperLink | None = None
         self.sandboxes = ContainerNameIndex()
         self.trouble = ""  # why the helper cannot reach Docker
+        self.docker_silent_s = 0.0  # for how long Docker has left the helper's request unanswered
 
     def changed(self) -> None:
         """Note that a local endpoint was added, moved into a container or removed."""
@@ -426,6 +434,7 @@ class DnsProxies:
         finally:
             self.link = None
             self.trouble = ""
+            self.docker_silent_s = 0.0
             self._restart_all()
 
     def _restart_all(self) -> None:
@@ -436,9 +445,11 @@ class DnsProxies:
         self._update_dns_alarm()
         self._wake_waiters()
 
-    def _on_helper_event(self, news: Described | EngineState) -> None:
+    def _on_helper_event(self, news: Described | EngineState | EngineSilence) -> None:
         if isinstance(news, Described):
             self.sandboxes.put(news.sandbox)
+        elif isinstance(news, EngineSilence):
+            self.docker_silent_s = news.seconds
         else:
             self.sandboxes, self.trouble = ContainerNameIndex(), news.error
             for container in self._containers.values():

@@ -41,7 +41,14 @@ from meshd.errors import KernelError
 from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.standby import StandbyDnsServer
 from meshd.runtimes.docker.helper import bindaddress, engine, helperlink, joining, projects, sandboxes, starts
-from meshd.runtimes.docker.helper.helperlink import Described, EngineState, HelperError, Reply, Request
+from meshd.runtimes.docker.helper.helperlink import (
+    Described,
+    EngineSilence,
+    EngineState,
+    HelperError,
+    Reply,
+    Request,
+)
 from meshd.runtimes.docker.helper.intercept import (
     DnsInterception,
     listening_addresses_in_namespace,
@@ -84,6 +91,7 @@ class DnsHelper:
                 self._nursery = nursery
                 nursery.start_soon(self._describe)
                 nursery.start_soon(self._watch)
+                nursery.start_soon(engine.watch_for_hang, self._engine, self._report_silence)
                 async with trio.open_nursery() as serving:  # without a daemon, no start waits for a turn
                     self._starts.nursery = serving
                     with contextlib.suppress(ConnectionError):
@@ -248,6 +256,9 @@ class DnsHelper:
             self._is_connected = False
             await self._send(EngineState(f"{self._engine}: {trouble}"))
             await trio.sleep(RETRY_S)
+
+    async def _report_silence(self, seconds: float) -> None:
+        await self._send(EngineSilence(seconds))
 
     async def _send(self, message: msgspec.Struct, sockets: Sequence[socket.socket] = ()) -> None:
         data = msgspec.json.encode(message)

@@ -9,8 +9,8 @@ import contextlib
 import itertools
 import re
 import signal
-from collections.abc import AsyncGenerator
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any, NamedTuple, NoReturn, TypeVar
 from urllib.parse import quote
 
 import h11
@@ -22,11 +22,13 @@ from meshd.config import API_READ_BYTES
 from meshd.core.state import compose
 from meshd.core.state.readiness import Health
 from meshd.runtimes.docker.helper.exits import ContainerExit, ExitTracker
-from meshd.system.agent import units
+from meshd.system.agent import units, wakeups
 
 log = structlog.get_logger("meshd.docker")
 
 ANSWER_S = 10.0  # request timeout; the engine normally answers in milliseconds, a busy one in seconds
+PROBE_S = 30.0  # how often the engine is tested for a hang
+PROBE = b"GET /containers/json?limit=1 HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n"
 BODY_MAX_BYTES = 8 << 20  # a list of 1,000 containers has 2 MB
 ALIASES_MAX = 64  # the most aliases that an endpoint's record (model.Endpoint) can hold
 
@@ -271,6 +273,29 @@ async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], No
                     if any(each.endpoint for each in found.endpoints):
                         running[event.container] = found
                     yield found.endpoints
+
+
+async def watch_for_hang(path: str, tell: Callable[[float], Awaitable[None]]) -> NoReturn:
+    """Send the engine a request at intervals, because a hung engine's event stream looks like an idle one's.
+
+    While a request is unanswered, ``tell`` gets the seconds so far every ANSWER_S, and 0 when the wait ends.
+    An engine that is stopped, still starting under systemd, or answers with an error does not hang.
+    """
+    while True:
+        silent_s = 0.0
+        with contextlib.suppress(*UNANSWERED, trio.TooSlowError):
+            async with await connect(path) as stream:
+                await stream.send_all(PROBE)
+                while True:
+                    with trio.move_on_after(ANSWER_S):
+                        while await stream.receive_some():
+                            pass
+                        break
+                    silent_s += ANSWER_S
+                    await tell(silent_s)
+        if silent_s:
+            await tell(0.0)
+        await trio.sleep_until(wakeups.aligned_deadline_after(PROBE_S))
 
 
 async def _list_labelled_containers(path: str) -> list[ContainerFacts]:

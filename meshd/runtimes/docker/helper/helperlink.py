@@ -62,6 +62,12 @@ class EngineState(msgspec.Struct, frozen=True, tag=True):
     error: str = ""
 
 
+class EngineSilence(msgspec.Struct, frozen=True, tag=True):
+    """Docker has left a request unanswered for this long. 0 means that the wait is over."""
+
+    seconds: float
+
+
 class HelperError(Exception):
     """The helper could not do what the daemon asked."""
 
@@ -93,9 +99,9 @@ class HelperLink:
         self._replies: dict[int, tuple[Reply, list[socket.socket]]] = {}
         self._parts: dict[int, list[str]] = {}
 
-    async def run(self, on_news: Callable[[Described | EngineState], None]) -> None:
+    async def run(self, on_news: Callable[[Described | EngineState | EngineSilence], None]) -> None:
         """Receive messages until the helper exits. Raises OSError, msgspec.DecodeError."""
-        decoder = msgspec.json.Decoder(Reply | Part | Described | EngineState)
+        decoder = msgspec.json.Decoder(Reply | Part | Described | EngineState | EngineSilence)
         while True:
             data, sockets = await receive(self._channel)
             if not data:

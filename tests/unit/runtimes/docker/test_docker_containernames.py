@@ -3,6 +3,7 @@
 import errno
 import gc
 import json
+import math
 import socket
 import tempfile
 from contextlib import asynccontextmanager
@@ -24,7 +25,7 @@ from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker.containers import containernames
 from meshd.runtimes.docker.containers.containernames import ContainerNameSync
 from meshd.runtimes.docker.helper import namesender, sandboxes
-from meshd.runtimes.docker.helper.engine import BODY_MAX_BYTES
+from meshd.runtimes.docker.helper.engine import BODY_MAX_BYTES, PROBE, PROBE_S
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
@@ -40,6 +41,8 @@ class Engine:
         self.asked = []
         self.listing = None
         self.hangs = False
+        self.probes = 0  # the requests that test for a hang, which are not in ``asked``
+        self.probe_s = 0  # how long it takes to answer one; may be changed meanwhile
         self._events, self._coming = trio.open_memory_channel(100)
         self._done = trio.Event()
 
@@ -55,6 +58,13 @@ class Engine:
     async def answer(self, stream):
         head = await stream.receive_some(4096)
         target = unquote(head.split()[1].decode())
+        if head == PROBE:
+            self.probes += 1
+            began = trio.current_time()
+            while trio.current_time() - began < self.probe_s:  # noqa: ASYNC110
+                await trio.sleep(1)
+            await stream.send_all(b"HTTP/1.1 200 OK\r\n\r\n[]")
+            return
         self.asked.append(target.partition("?")[0])
         if target.startswith("/events"):
             await stream.send_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -409,6 +419,41 @@ async def test_an_engine_that_stays_away_raises_an_alarm_only_while_docker_has_e
         await detach(cluster.features.endpoints.ctx, *cluster.endpoints, force=True)
         names.review()
         assert cluster.alarms == {}
+
+
+async def alarms_during(cluster, names, seconds):
+    """Review the alarms as the daemon does, and return the codes of all that were raised."""
+    found = set()
+    for _ in range(int(seconds / 5)):
+        await trio.sleep(5)
+        names.review()
+        found.update(cluster.alarms)
+    return found
+
+
+async def test_hung_engine_raises_an_alarm_until_it_answers_and_a_slow_one_none(autojump_clock):
+    async with site() as (cluster, engine, nursery):
+        await nursery.start(engine.serve)
+        nursery.start_soon((names := new_reader(cluster)).run)
+        assert not await alarms_during(cluster, names, 10 * PROBE_S)
+        assert 10 <= engine.probes <= 11
+        engine.probe_s = containernames.HUNG_S - 5
+        assert not await alarms_during(cluster, names, 300)
+        engine.probe_s = math.inf
+        assert await alarms_during(cluster, names, 100) == {"docker-hung"}
+        assert cluster.alarms["docker-hung"].endswith(": systemctl restart docker")
+        engine.probe_s = 0
+        assert not await alarms_during(cluster, names, 100)
+
+
+async def test_engine_that_hangs_from_the_start_is_reported_as_hung_until_it_exits(autojump_clock):
+    async with site() as (cluster, engine, nursery):
+        with socket.socket(socket.AF_UNIX) as frozen:
+            frozen.bind(engine.path)
+            frozen.listen()
+            nursery.start_soon((names := new_reader(cluster)).run)
+            assert await alarms_during(cluster, names, 100) == {"docker-hung"}
+        assert await alarms_during(cluster, names, 100) == {"docker-names"}
 
 
 async def test_a_container_that_docker_fails_to_describe_is_inspected_again(autojump_clock):
