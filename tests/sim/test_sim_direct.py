@@ -154,6 +154,67 @@ def test_flapping_path_stays_on_the_relay(seed):
     assert world.is_relayed(one, other)
 
 
+def stall(world, host, seconds):
+    world.sleep(host, seconds)
+    world.run(seconds)
+
+
+def outage(world, host, seconds):
+    world.home_of[host].online = False
+    world.run(seconds)
+    world.home_of[host].online = True
+
+
+def full_buffer(world, host, seconds):
+    """Add two seconds to every round trip on a host's line."""
+    usual = world.distance_s
+    world.distance_s = lambda *ends: usual(*ends) + 2 * (host in ends)
+    world.run(seconds)
+    world.distance_s = usual
+
+
+@pytest.mark.parametrize("hiccup", [stall, outage, full_buffer])
+def test_path_is_kept_through_hiccups_that_the_relay_shares(seed, hiccup):
+    world, _, one, other = opened(seed)
+    world.run(3)
+    world.punches.clear()
+    for _ in range(size(10, soak=200)):
+        hiccup(world, world.random.choice((one, other)), world.random.uniform(1, 10))
+        assert world.is_direct(one, other)
+        assert outage_s(world, one, other, world.random.uniform(5, 8)) == 0
+    assert world.is_direct(one, other)
+    assert not world.punches
+
+
+@pytest.mark.parametrize("hiccup", [stall, outage])
+def test_path_reopens_without_a_pause_after_each_long_silence(seed, hiccup):
+    world, _, one, other = opened(seed)
+    for _ in range(size(4, soak=40)):
+        hiccup(world, world.random.choice((one, other)), world.random.uniform(direct.SILENT_S + 1, 60))
+        assert not world.is_direct(one, other)
+        world.run_until(lambda: world.is_direct(one, other), OPENS_S)
+        world.run(5)
+
+
+@pytest.mark.parametrize("seconds", [3, 10, 20, 60])
+def test_router_that_reboots_with_a_new_address_is_reached_through_the_relay(seed, seconds):
+    world, _, one, other = opened(seed)
+    outage(world, one, seconds + world.random.random())
+    world.home_of[one].redial("198.51.100.1")
+    assert outage_s(world, one, other, 10) <= 3
+
+
+@pytest.mark.long
+def test_pause_of_a_path_that_keeps_breaking_grows_to_an_hour(seed):
+    world, _, one, other = opened(seed)
+    for pause_s in (40, 160, 640, 2560, 3600, 3600):
+        world.cut(one, other)
+        world.run_until(lambda: world.is_relayed(one, other), 3)
+        world.heal()
+        waited_s = world.run_until(lambda: world.is_direct(one, other), pause_s + OPENS_S, step_s=1)
+        assert waited_s > pause_s - 3
+
+
 def test_direct_path_survives_some_loss(seed):
     world, _, one, other = opened(seed)
     world.loss = 0.02
@@ -191,7 +252,7 @@ def test_clean_stop_returns_to_the_relay_and_restarts_never_count_as_flapping(se
 def test_peer_of_a_crashed_daemon_returns_to_the_relay(seed):
     world, _, one, other = opened(seed)
     world.crash(one)
-    world.run_until(lambda: one.id in world.kernels[other].via, 3)
+    world.run_until(lambda: one.id in world.kernels[other].via, direct.SILENT_S + 1)
 
 
 def test_homes_stay_connected_without_their_server_even_after_an_outage(seed):

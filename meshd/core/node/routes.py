@@ -190,6 +190,11 @@ class PeerPathSelector:
         lost_at = self._links[peer].lost_at
         return lost_at is None or (lost_at > answered_at and self._could_relay(relay))
 
+    def has_answered_since(self, peer: HostId, since: float) -> bool:
+        """Return whether a peer has answered the latest check of its route, which began after ``since``."""
+        link = self._links[peer]
+        return link.answered and link.began > since
+
     def public_addresses(self) -> list[str]:
         """Return the addresses at which peers see this host, if NAT changes its address."""
         return sorted({text_ip(link.route.seen) for link in self._links.values() if link.route.seen})
@@ -305,14 +310,17 @@ class PeerPathSelector:
             self._set_peer_route(member, Route(seen=route.seen), now)
         self.check(peer, now)
 
-    def check(self, peer: HostId, now: float) -> None:
-        """Check the path to a peer soon, if NAT or a relay is involved or a relay could help."""
+    def check(self, peer: HostId, now: float, interval_s: float = SEARCH_S) -> None:
+        """Check the path to a peer soon, if NAT or a relay is involved or a relay could help.
+
+        The check begins no sooner than ``interval_s`` after the start of the previous one.
+        """
         member = self._members.get(peer)
         if member is None or not self._needs_regular_checks(member):
             return
         link = self._links.setdefault(peer, _PeerPathState())
         if not link.tries:
-            link.due = min(link.due, max(now, link.began + SEARCH_S))
+            link.due = min(link.due, max(now, link.began + interval_s))
         if (
             not link.route.kind
             and self._heard.get(peer) == member.address

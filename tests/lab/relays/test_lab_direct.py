@@ -1,5 +1,6 @@
 """Direct paths between homes, with real NAT and WireGuard. tests/sim/test_sim_direct.py has the rules."""
 
+import itertools
 import subprocess
 import threading
 import time
@@ -12,10 +13,13 @@ from meshctl.lab.homes import Home
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import Ping
 from meshd.config import GOSSIP_PORT, WIREGUARD_PORT
+from meshd.core.node.direct import SILENT_S
 from meshd.core.wire.header import VERSION, PayloadType
+from tests.lab.labtools import released_package
 from tests.lab.lines import LongLine, add_outer_router, pppoe, received_bytes
 from tests.lab.sites import ORDINARY_HOMES, RESUMES_S, carries, complaints, member, reaches, sites, talk
 from tests.support.advice import ends, run
+from tests.support.faults import frozen
 from tests.support.sockets import connect, exchange, socket_in
 
 pytestmark = pytest.mark.timeout(1800)
@@ -164,6 +168,46 @@ def test_restarts_lose_nothing_and_stopped_daemons_leave_the_hosts_on_the_relay(
         assert ping.result().lost == 0
         site.redial(one)
         talk(*pair)
+
+
+@pytest.mark.long
+def test_path_is_kept_through_stalls_and_outages_but_not_after_a_new_address(tmp_path):
+    with sites(tmp_path, 3, TWO_HOMES) as site:
+        _, one, far = site.hosts
+        pair = site.containers("blue", one, far)
+        goes_direct(site, pair)
+        for hiccup, host in itertools.product((frozen, site.unplugged), (one, far, one, far)):
+            with hiccup(host):
+                time.sleep(4)
+            time.sleep(4)
+            assert member(one, far)["path"] == member(far, one)["path"] == "nat"
+            assert not passes_server(site, pair)
+        for hiccup in (frozen, site.unplugged):
+            with hiccup(far):
+                time.sleep(SILENT_S + 5)
+            goes_direct(site, pair)  # a growing pause would outlast the second wait
+        site.redial(far)
+        is_relayed_because(one, far, "the direct path broke")
+        talk(*pair)
+
+
+@pytest.mark.long
+def test_path_to_a_host_of_the_previous_release_outlasts_its_stall_and_falls_back_when_cut(tmp_path):
+    with sites(tmp_path, 3, TWO_HOMES, bare=True) as site, released_package(site.lab, "0.2.2314") as old:
+        _, one, released = site.hosts
+        for host in site.hosts:
+            site.join(host, package=old if host is released else None)
+        pair = site.containers("blue", one, released)
+        goes_direct(site, pair)
+        with frozen(released):
+            time.sleep(4)
+        time.sleep(4)
+        assert not passes_server(site, pair)
+        with site.cut(one, released):
+            for ends_of_path in ((one, released), (released, one)):
+                is_relayed_because(*ends_of_path, "the direct path broke")
+            talk(*pair)
+        goes_direct(site, pair)
 
 
 @pytest.mark.long
