@@ -75,7 +75,7 @@ def test_an_endpoint_that_ends_stays_one_node_also_on_a_new_page(site):
     for _ in range(2):
         wait_for("the node is red", 40, calls_fail)
         assert [*sorted(site.nodes())] == ["app", "db"]
-        assert site.nodes()["db"][1].startswith("ended, last ran on host2")
+        assert site.nodes()["db"][1] == "ended, host2"
         site.window.open(site.window.ask("location.href"))
 
 

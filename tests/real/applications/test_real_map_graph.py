@@ -209,7 +209,8 @@ def test_a_service_shares_only_the_node_of_its_own_name(shown):
     del scene.endpoints[1], scene.parts["records"]["services"][1]["backends"][1]
     shown.refresh(scene)
     assert shown.nodes()["shop/both"] == "1 of 1 ready, service"
-    assert shown.nodes()["shop/new"].startswith("ended, last ran on h3")
+    assert shown.nodes()["shop/new"] == "ended, h3"
+    assert "shop/both → shop/new: past" in shown.edges()
 
 
 def test_todays_crash_is_the_only_problem_and_is_on_the_first_screen(shown):
@@ -443,16 +444,68 @@ def test_a_container_that_gets_no_name_is_drawn_later_and_its_denials_at_once(sh
     assert shown.edges() == ["blue/8b9d9174e942 → shop/db 5432: denied"]
 
 
-def test_an_endpoint_that_has_ended_is_shown_for_ten_minutes(shown):
+def test_a_search_ignores_a_container_that_is_still_being_named(shown):
+    scene = applications(1)
+    scene.attach("8b9d9174e942", labels_pending=True, host_id=host_id(1))
+    shown.open(scene)
+    shown.window.press("/")
+    shown.window.type("h1")
+    assert "blog/app" in shown.nodes()
+
+
+def test_ended_jobs_leave_no_node_without_flows_and_displace_no_running_one(shown):
     scene = Scene()
-    scene.attach("job")
+    for number in range(80):
+        scene.attach(f"job{number}")
+    scene.attach("quiet")
+    for number in range(1, 80):
+        scene.call(f"endpoint:job{number}", "endpoint:job0")
     shown.open(scene)
     scene.endpoints.clear()
+    scene.flows.clear()
+    scene.attach("lasting")
     shown.refresh(scene)
-    assert (shown.nodes("e.dataset.level"), shown.text("title")) == ({"blue/job": "idle"}, "✓ All is well")
+    assert shown.nodes()["blue/lasting"].startswith("ready")
+    assert "64 of 81 nodes" in shown.text("graph-notes")
+
+
+def test_an_ended_endpoint_is_red_while_calls_to_it_fail_and_then_yellow_for_ten_minutes(shown):
+    scene = Scene()
+    scene.attach("app")
+    scene.attach("db")
+    scene.call("endpoint:app", "endpoint:db")
+    shown.open(scene)
+    scene.endpoints.pop()
+    del scene.parts["now"]["members"][2]  # its host is forgotten
+    shown.refresh(scene)
+    assert (shown.nodes()["blue/db"], shown.text("title")) == ("ended, h3", "✓ All is well")
+    scene.flows[0]["state"] = "unanswered"
+    shown.refresh(scene)
+    assert shown.nodes("e.dataset.level")["blue/db"] == "fail"
+    scene.flows.clear()
+    shown.refresh(scene)
+    assert shown.text("title") == "! blue/db: ended"
     scene.parts["now"]["time"] += 600
     shown.refresh(scene)
-    assert shown.nodes() == {}
+    assert shown.text("title") == "✓ All is well"
+
+
+def test_a_killed_endpoint_is_one_node_before_its_record_ends_and_after_it_as_a_service(shown):
+    scene = Scene()
+    scene.attach("app")
+    db = scene.attach("db", readiness_reason="its container has ended, or its interface was deleted")
+    scene.parts["records"]["services"] = [
+        service("db", {"id": db["id"], "state": "unhealthy"}) | {"project": ""}
+    ]
+    scene.call("endpoint:app", "endpoint:db")
+    scene.call("endpoint:app", "name:db", "unresolved")
+    shown.open(scene)
+    assert shown.nodes() == {"blue/app": "ready, h2", "blue/db": "ended, h3"}
+    scene.endpoints.pop()
+    scene.parts["records"]["services"][0]["backends"].clear()
+    scene.flows.pop()
+    shown.refresh(scene)
+    assert shown.each("#nodes > *", "e.title") == ["blue/app: ready, h2", "blue/db: no backends, service"]
 
 
 def test_every_problem_offers_a_command(shown):
@@ -537,6 +590,8 @@ def test_the_keyboard_reaches_a_problems_command_and_returns(shown):
     shown.window.ask("byId('close').focus()")
     shown.window.press("Enter")
     assert (shown.focused(), shown.window.ask("byId('picked').hidden")) == (problem, True)
+    shown.window.press("Enter", *["Tab"] * 4, "Escape")  # one Tab beyond the last command
+    assert shown.focused() == problem
 
 
 def test_a_phone_shows_details_and_the_policy_within_its_width(shown):

@@ -100,7 +100,18 @@ def test_the_banner_is_not_green_while_one_source_is_out(simulated, part, frozen
     assert during[0][0] <= 65, during
     assert WELL not in [words for _, words in during]
     assert last == WELL
-    assert 200 <= green_at <= 205
+    assert 200 <= green_at <= 235
+    assert simulated.ask("asked.filter(part => part === 'checks').length") < 20
+
+
+def test_an_answer_that_cannot_be_shown_is_a_failure_and_stops_no_poll(simulated):
+    simulated.ask("ANSWERS.records.networks = null")
+    advance(simulated, 35)
+    assert simulated.ask("byId('title').textContent") == NO_NEWS
+    simulated.ask("ANSWERS.records.networks = []")
+    advance(simulated, 35)
+    assert simulated.ask("byId('title').textContent") == WELL
+    simulated.said.clear()
 
 
 def test_a_hidden_page_asks_nothing_and_claims_nothing(simulated):

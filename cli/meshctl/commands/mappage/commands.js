@@ -42,8 +42,8 @@ function traceToStopped({stopped, group}) {
 }
 
 /** Return a flow's command. No trace can start at a caller that has ended or is outside, so examine the other side then. */
-function flowCommand(flow, callee) {
-  if (flow.trace) return {host: flow.trace_host, text: flow.trace};
+function flowCommand(flow, {from: caller, to: callee}) {
+  if (flow.trace && (caller.running.size || !flow.seen)) return {host: flow.trace_host, text: flow.trace};
   if (["denied", "audit"].includes(flow.state)) return command("", "meshctl", "policy", "denied", "--network", flow.network);
   if (flow.state !== "unanswered") return null;
   const [container] = callee.running.values();

@@ -1,6 +1,6 @@
 /* --- the graph's nodes and edges, derived from the daemon's responses --- */
 const HISTORY_MAX = 10000;  // flows that a live page remembers
-const ENDED_S = 600;  // how long a live page shows an endpoint that has ended
+const ENDED_S = 600;  // how long a live page remembers an endpoint that has ended
 const NAMING_S = 10;  // how long it waits for a runtime to name a new container, so that its node does not change
 const LEVELS = ["fail", "warn", "ok", "idle"];  // of nodes, worst first
 const STATES = ["denied", "unresolved", "unanswered", "audit", "ok", "sent", "backend", "past"];  // of edges, worst first
@@ -8,14 +8,16 @@ const FAILURES = {denied: ["✕", "denied"], unresolved: ["?", "unresolved"], un
 const BADGES = {guest: "VM", client: "VPN"};  // by the endpoint's kind
 const EXTERNAL = {outside: "outside", unknown: "unused IP", host: "hosts"};  // node titles, by the party's kind
 // A word for each readiness_reason that contains the key. Any other reason means "unhealthy".
-const CONDITIONS = {"is paused": "paused", "is stopping": "stopping", "drained": "drained", " has not ": "starting", "no virtual machine": "not running"};
+const CONDITIONS = {
+  "is paused": "paused", "is stopping": "stopping", "drained": "drained", " has not ": "starting", "has ended": "ended", "no virtual machine": "not running",
+};
 const ROUTINE = ["starting", "stopping", "drained"];  // the conditions that are no problem
 const PROVISIONAL_NAME = /^[0-9a-f]{12}$/;  // that of a Docker container until Docker has reported its own
 // The suffix that a Deployment, DaemonSet or StatefulSet gives its pods. Kubernetes generates no vowels.
 const POD_SUFFIX = /(-[b-df-hj-np-tv-xz2-9]{6,10})?-[b-df-hj-np-tv-xz2-9]{5}$|-\d+$/;
 
 const flowHistory = new Map();  // least recently seen first
-const sightings = new Map();  // by endpoint id: the `endpoint`, when the page first saw it (`since`), and when it `ended`
+const sightings = new Map();  // by endpoint id: the `endpoint`, its `host` and `services`, when the page first saw it (`since`), and when it `ended`
 const dayFormat = new Intl.DateTimeFormat("en-GB", {day: "numeric", month: "short"});
 const byLevel = (a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level);
 const byState = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state);
@@ -33,9 +35,14 @@ function rememberFlows({flows, time}) {
 }
 
 /** Note which endpoints are new, and which have ended. */
-function rememberEndpoints(endpoints, time) {
-  const running = new Set(endpoints.map(each => each.id));
-  for (const endpoint of endpoints) sightings.set(endpoint.id, {endpoint, since: sightings.get(endpoint.id)?.since ?? time});
+function rememberEndpoints({endpoints, services = []}, {members, time}) {
+  const running = new Set(endpoints.map(each => each.id)), hosts = new Map(members.map(each => [each.id, each.name]));
+  for (const endpoint of endpoints) {
+    Object.assign(ensure(sightings, endpoint.id, {since: time, services: []}), {endpoint, host: hosts.get(endpoint.host_id) ?? "?", ended: undefined});
+  }
+  for (const {id, backends} of services) {
+    for (const sighting of backends.map(each => sightings.get(each.id))) if (sighting && !sighting.services.includes(id)) sighting.services.push(id);
+  }
   for (const [id, sighting] of sightings) {
     if (!running.has(id)) sighting.ended ??= time;
     if (time - sighting.ended > ENDED_S) sightings.delete(id);
@@ -67,12 +74,12 @@ class Graph {
   constructor() {
     for (const endpoint of said.records.endpoints) if (!isBeingNamed(endpoint)) this.addEndpoint(endpoint);
     for (const container of said.stopped?.containers ?? []) this.addStopped(container);
-    for (const {endpoint, ended} of sightings.values()) if (ended && !endpoint.labels_pending) this.addEnded(endpoint, ended);
     for (const crash of said.now.status.crashed ?? []) this.addCrash(crash);
     for (const service of cluster.services.values()) this.addService(service);
     const {flows = [], time} = isPartFresh("traffic") && said.traffic || {};
     for (const flow of flows) this.addFlow(flow);
     for (const flow of flowHistory.values()) if (flow.seen !== time) this.addFlow(flow);
+    for (const sighting of sightings.values()) if (sighting.ended && !sighting.endpoint.labels_pending) this.addEnded(sighting);
     for (const node of this.nodes.values()) Object.assign(node, health(node));
     for (const group of this.groups.values()) group.level = LEVELS.find(level => group.nodes.some(node => node.level === level));
   }
@@ -82,8 +89,10 @@ class Graph {
     return ensure(this.groups, id, {id, kind, name, nodes: []});
   }
 
+  /** Return a group's node of that name. Containers that have all ended stay in the node of their service. */
   node(group, name, kind = "container") {
-    const id = `${group.id}/${kind} ${name}`;
+    const id = `${group.id}/${kind} ${name}`, service = this.nodes.get(`${group.id}/service ${name}`);
+    if (kind === "container" && !this.nodes.has(id) && service) return service;
     if (!this.nodes.has(id)) {
       this.nodes.set(id, {id, group, name, kind, running: new Map(), stopped: new Map(), crashes: [], services: [], edges: [], parties: new Set()});
       group.nodes.push(this.nodes.get(id));
@@ -110,10 +119,15 @@ class Graph {
     return {node, name, host, network};
   }
 
-  addEnded(endpoint, time) {
-    if (!cluster.networks.has(endpoint.network_id) || compose(endpoint, "oneoff") === "True") return;
-    const {node, host} = this.locate(endpoint);
-    node.ended = {host, stopped_at: time};
+  /** An ended endpoint keeps its node if it has flows or was a service's backend. Jobs would otherwise fill the graph. */
+  addEnded({endpoint, host, ended, services}) {
+    const network = cluster.networks.get(endpoint.network_id)?.name, name = label(endpoint);
+    const served = services.map(id => cluster.services.get(id)).filter(Boolean).map(each => this.index.get(`service ${each.network} ${each.name}`));
+    // The node of a service with the endpoint's name already stands for it.
+    const others = served.filter(each => each.name !== composeService(endpoint));
+    const node = others.length ? this.locate(endpoint).node : this.index.get(`network ${network} ${name}`);
+    if (node) node.ended = {host, stopped_at: ended};
+    for (const service of others) if (service !== node) this.link(service, node, "past");
   }
 
   addEndpoint(endpoint) {
@@ -146,7 +160,7 @@ class Graph {
     const backends = unique(service.backends.map(each => this.index.get(each.id)).filter(Boolean));
     const groups = unique(backends.map(node => node.group));
     const group = groups.length === 1 ? groups[0] : this.group(service.project ? "project" : "network", service.project || service.network);
-    const shared = backends.length ? backends : group.nodes.filter(node => node.name === service.name && !node.running.size);
+    const shared = backends.length ? backends : group.nodes.filter(node => node.name === service.name && (node.stopped.size || node.crashes.length));
     const node = shared.length === 1 && shared[0].name === service.name ? shared[0] : this.node(group, service.name, "service");
     node.services.push(service);
     this.index.set(`service ${service.network} ${service.name}`, node);
@@ -156,12 +170,13 @@ class Graph {
   /** Return the node of a flow's caller or callee, unless that party is external. */
   partyNode({kind, name, project, hosts, network}, flowNetwork) {
     if (kind === "host") return this.index.get(`attached ${flowNetwork} ${name}`);
-    if (EXTERNAL[kind] || kind === "name") return null;
+    if (kind === "name") return this.index.get(`network ${flowNetwork} ${name}`);
+    if (EXTERNAL[kind]) return null;
     if (kind === "compose") return this.node(this.group("project", project), name.slice(project.length + 1));
     if (kind === "service") return this.index.get(`service ${network} ${name}`) ?? this.node(this.group("network", network), name, kind);
     // Each `docker compose run` has a new name, so those that have ended share a node.
     if (kind === "endpoint" && project) return this.index.get(`network ${network} ${name}`) ?? this.node(this.group("project", project), "one-off");
-    if (this.isUnnamed({name, network})) return this.node(this.group("network", network), "unnamed");
+    if (this.isUnnamed({name, network})) return this.node(this.group("network", network), "unnamed", "unnamed");
     return this.containerNode({name, network, host: hosts[0]});
   }
 
@@ -216,15 +231,22 @@ function health(node) {
   }
   if (stopped.length && !down) return {level: "idle", status: stopped[0].finished ? "finished" : "stopped", where: lastRan(stopped[0])};
   if (service?.backends.length) return {level: service.level, status: `${service.ready} of ${service.backends.length} ready`, where: "service"};
-  // Only Docker says whether a stop was deliberate. Any other end is a problem if callers still need the endpoint.
-  const isMissed = node.edges.some(({to, state}) => to === node && ["unanswered", "unresolved"].includes(state));
-  if (node.ended && !down) return {level: isMissed ? "fail" : "idle", status: "ended", where: lastRan(node.ended)};
   if (service) return {level: down ? "fail" : "idle", status: "no backends", where: "service"};
   const several = parties.length > 10 ? "10+ addresses" : `${parties.length} addresses`;  // the daemon names only ten per port
   const where = parties.length > 1 ? several : parties.join();
+  if (node.kind === "container") return {level: endedLevel(node), status: "ended", where: node.ended ? cluster.short(node.ended.host) : ""};
   if (node.unresolved) return {level: "idle", status: "not found", where: "DNS name"};
   if (node.unused) return {level: "warn", status: "still called", where};
-  return {level: "idle", status: parties.length ? "" : "removed", where};
+  return {level: "idle", status: node.kind === "service" ? "removed" : "", where};
+}
+
+/** Only Docker says whether a stop was deliberate. Any other end is a problem if callers still need the endpoint.
+    Their calls to its address vanish within a minute, because no packet is sent, so the last failure stays a warning. */
+function endedLevel(node) {
+  const isFailure = state => ["unanswered", "unresolved"].includes(state);
+  const calls = node.edges.filter(({from, to}) => to === node && from.running.size).flatMap(edge => edge.flows);
+  if (calls.some(flow => isFailure(flow.state))) return "fail";
+  return calls.some(flow => isFailure(flow.was) && said.now.time - flow.seen < ENDED_S) ? "warn" : "idle";
 }
 
 const fullName = node => node.parties.size && !node.unused ? node.name : `${node.group.name}/${node.name}`;

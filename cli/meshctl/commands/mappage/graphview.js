@@ -20,14 +20,15 @@ function matchingNodes({words, endpoints}) {
   if (!words) return [...nodes.values()];
   const texts = node => [fullName(node), ...node.parties, ...node.stopped.keys(), ...node.crashes.map(each => each.name)];
   const named = [...nodes.values()].filter(node => texts(node).some(text => text.toLowerCase().includes(words)));
-  const matching = unique([...endpoints.map(each => index.get(each.id)), ...named]);
+  const matching = unique([...endpoints.map(each => index.get(each.id)).filter(Boolean), ...named]);  // a new endpoint may have no node yet
   return unique([...matching, ...matching.flatMap(node => node.edges.flatMap(endsOf))]);
 }
 
-/** Choose the nodes to draw: those that are drawn already or `needed`, and then the most telling, up to the limits. */
+/** Choose the nodes to draw: those that are `needed` or drawn already, and then the most telling, up to the limits. Ended ones give way. */
 function drawnNodes(matching, layout, needed) {
-  const chosen = new Set(), sizes = new Map(), kept = node => layout.cells.has(node.id) || needed.includes(node);
-  const others = matching.filter(node => !kept(node)).sort((a, b) => !a.edges.length - !b.edges.length || byLevel(a, b));
+  const chosen = new Set(), sizes = new Map(), isGone = node => node.status === "ended";
+  const kept = node => layout.cells.has(node.id) && !isGone(node) || needed.includes(node);
+  const others = matching.filter(node => !kept(node)).sort((a, b) => isGone(a) - isGone(b) || !a.edges.length - !b.edges.length || byLevel(a, b));
   for (const node of [...matching.filter(kept), ...others]) {
     const size = sizes.get(node.group) ?? 0;
     if ((size >= GROUP_NODES || chosen.size >= NODES_MAX) && !kept(node)) continue;
@@ -90,7 +91,7 @@ function nodeTitles(nodes, {cells}) {
 
 function drawNode(node, title, emphasis) {
   const {id, kind, level, status, where, badge} = node, words = `${fullName(node)}: ${[badge, status, where].filter(Boolean).join(", ")}`;
-  const lines = ["stopped", "finished", "ended"].includes(status) ? where.split(/ (?=until )/) : [where, status];
+  const lines = ["stopped", "finished"].includes(status) ? where.split(/ (?=until )/) : [where, status];
   const mark = MARKS[level] ?? {finished: "✓", stopped: "■"}[status] ?? "";
   const classes = `${kind} ${node.running.size > 1 ? "replicas" : ""} ${emphasis(node)}`;
   return el("button", {...pickable(id), class: classes, "data-level": level, title: words, "aria-label": words},
@@ -106,7 +107,7 @@ function drawEdge(edge, {cells, lanes}, emphasis) {
   const lane = far ? ensure(lanes, cells.get(hub.id), lanes.size) : 0;
   const {d, head, x, y, room} = route(cells.get(from.id), cells.get(to.id), lane, bundled);
   const ports = unique(flows.filter(flow => flow.state === state).map(flow => flow.port.replace("/tcp", "") || "DNS"));
-  const seen = state === "past" && clock(flows.at(-1).seen), width = text => 10 + 6 * text.length;
+  const seen = state === "past" && flows.length > 0 && clock(flows.at(-1).seen), width = text => 10 + 6 * text.length;
   let choices = seen ? [`seen ${seen}`, seen] : [ports.join(", ")];  // the first that fits is the label
   if (failure) choices = [failure.join(" "), failure[0]];
   else if (bundled) choices = [cut(from.name, 10)];
@@ -133,10 +134,11 @@ function showAlerts() {
 
 /** Describe a node or an edge: its containers and services, and its flows with their commands. */
 function itemDetails(item) {
-  const flows = (item.edges ?? [item]).flatMap(edge => edge.flows.map(flow => ({...flow, callee: edge.to}))).sort(byState);
+  const flows = (item.edges ?? [item]).flatMap(edge => edge.flows.map(flow => ({...flow, edge}))).sort(byState);
   const lines = [el("strong", {}, name(endsOf(item).map(fullName).join(" → ")), item.status ? `: ${item.status}` : "")];
   if (item.edges) lines.push(...nodeDetails(item));
   if (item.state === "backend") lines.push("This is a backend of the service. Calls to the service end at the service's node.");
+  if (item.state === "past" && !flows.length) lines.push("This was a backend of the service.");
   if (flows.length > ROWS) lines.push(`${ROWS} of ${count(flows.length, "flow")}. meshctl flows lists the others.`);
   return [...lines.map(line => el("div", {}, line)), ...flows.length ? [el("table", {class: "stackable"}, headingRow(FLOW_HEADINGS), ...flows.slice(0, ROWS).map(flowRow))] : []];
 }
@@ -149,6 +151,7 @@ function nodeDetails(node) {
     ...[...running.values()].sort((a, b) => !a.problem - !b.problem).map(each => `${each.name} on ${each.host}, ${each.ips.join(", ")}: ${each.problem || "ready"}`),
   ];
   if (ended && !lines.length) lines.push(`It ${lastRan(ended)}`);
+  if (node.status === "ended" && node.level === "warn") lines.push("The last calls to it failed. Calls to its address may still fail unseen, because no packet is sent.");
   if (lines.length > BACKENDS) lines.splice(BACKENDS, Infinity, `and ${lines.length - BACKENDS} more`);
   lines.push(...services.map(each => `Service ${each.name} on ${each.network}: ${[...each.ips, ...each.ports].join(", ")}`));
   return [...lines.map(name), ...nodeCommands(node).slice(0, BACKENDS).map(each => commandLine(each))];
@@ -160,8 +163,8 @@ function flowRow(flow, i) {
     ...[[flow.denied_packets, "dropped"], [flow.audited_packets, "audited"]].filter(([packets]) => packets).map(([packets, verb]) => `${count(packets, "packet")} ${verb}`),
   ];
   const state = flow.seen ? `last seen ${clock(flow.seen)} (${flow.was} then)` : [FAILURES[flow.state]?.join(" ") ?? flow.state, counts.join(", ")].filter(Boolean).join(": ");
-  const examine = flowCommand(flow, flow.callee);
+  const examine = flowCommand(flow, flow.edge);
   const commands = el("div", {}, examine ? commandLine(examine) : "", flow.remedy && !flow.seen ? commandLine({text: flow.remedy}, "To allow it: ") : "");
-  const ends = [flow.from, flow.to].map(party => name(party.stopped ? `${party.name} (stopped)` : party.name));
+  const ends = ["from", "to"].map(end => name(flow[end].name + (flow[end].stopped && flow.edge[end].running.size ? " (a former container)" : "")));
   return stackableRow(i, FLOW_HEADINGS, [...ends, name(flow.via ? `${flow.port} via ${flow.via}` : flow.port), state, commands]);
 }

@@ -40,7 +40,7 @@ function focusPanel() {
 }
 
 function close() {
-  const hasFocus = byId("picked").contains(document.activeElement);
+  const hasFocus = !byId("picked").hidden && document.activeElement.matches("#picked, #picked *, body");
   byId("search").value = "";
   look({words: "", ...UNPICKED});
   if (hasFocus) (opener?.isConnected ? opener : document.querySelector("[aria-current=true]")).focus();

@@ -1,5 +1,6 @@
 /* --- the daemon's data (map.py): when to ask for it, and whether it can still be believed --- */
-const TICK_S = .25, RETRY_S = 1;
+const TICK_S = .25;
+const RETRY_S = 1, RETRIES = 3;  // a source that keeps failing while the daemon answers returns to its own pace
 const ABORT_S = 35;  // longer than map.py waits for the daemon, so that its error arrives
 
 /* Each source is asked `every` so many seconds, and at once when its `version` changes. It has failed if it answers with an error, or
@@ -65,18 +66,22 @@ async function poll(source) {
 
 function accept(answers) {
   Object.assign(said, answers);
-  if (answers.records) rememberEndpoints(answers.records.endpoints, said.now.time);
+  if (answers.records) rememberEndpoints(answers.records, said.now);
   if (answers.traffic) rememberFlows(answers.traffic);
 }
 
 /** Poll a source whenever it is due, except while the page is hidden. */
 async function follow(source) {
-  for (let polledAt = 0, polledVersion; ; await pause(TICK_S)) {
+  for (let polledAt = 0, polledVersion, failures = 0; ; await pause(TICK_S)) {
     if (document.hidden || source.version && !said.now) continue;
     const version = source.version?.(said.now);
-    if (version === polledVersion && secondsSince(polledAt) < (failureOf(source) ? RETRY_S : source.every)) continue;
-    await poll(source);
-    [polledAt, polledVersion] = [Date.now(), version];
+    if (SOURCES.some(each => each.vital && failureOf(each))) failures = Math.min(failures, 1);
+    if (version === polledVersion && secondsSince(polledAt) < (failures && failures <= RETRIES ? RETRY_S : source.every)) continue;
+    await poll(source).catch(error => {
+      source.error = `the page cannot show the answer (${error.message})`;
+      console.error(error);
+    });
+    [polledAt, polledVersion, failures] = [Date.now(), version, failureOf(source) ? failures + 1 : 0];
   }
 }
 
