@@ -7,6 +7,7 @@ import socket
 import stat
 from contextlib import suppress
 from ipaddress import ip_address
+from pathlib import Path
 from typing import NamedTuple
 
 from meshctl.namespaces.netns import NAMED
@@ -21,6 +22,7 @@ ATTEMPTS, ANSWER_S = 3, 1.7
 SERVERS_MAX = 3  # libc ignores further name servers
 SEARCH_MAX = 32  # as many search domains as Kubernetes allows
 FILE_BYTES_MAX = 1 << 16
+START_TIME = 19  # its position in /proc/PID/stat, among the fields after the name
 NAME = re.compile(r"(?=.{1,253}$)([\w-]{1,63}\.)*[\w-]{1,63}", re.ASCII)
 
 
@@ -84,14 +86,19 @@ def _skip_name(reply: bytes, at: int) -> int:
 def container_etc_path() -> str:
     """Return the path of the /etc that the current network namespace's processes use, or "" if not found."""
     here = os.stat("/proc/thread-self/ns/net")
-    for path in (*glob.iglob("/proc/[0-9]*/ns/net"), *glob.iglob(f"{NAMED}/*")):
+    processes = []
+    for process in glob.iglob("/proc/[0-9]*"):
+        with suppress(OSError):
+            if os.path.samestat(os.stat(f"{process}/ns/net"), here):
+                status = Path(process, "stat").read_bytes().rpartition(b")")[2].split()
+                processes.append((int(status[START_TIME]), f"{process}/root/etc"))
+    # Prefer the oldest process. A younger one may end before its files are read, or come from the host.
+    folders = [etc for _, etc in sorted(processes)]
+    for path in glob.iglob(f"{NAMED}/*"):
         with suppress(OSError):
             if os.path.samestat(os.stat(path), here):
-                named = path.startswith(NAMED)
-                etc = path.replace(NAMED, "/etc/netns") if named else path.replace("ns/net", "root/etc")
-                if os.path.exists(f"{etc}/resolv.conf"):
-                    return etc
-    return ""
+                folders.append(path.replace(NAMED, "/etc/netns"))
+    return next((etc for etc in folders if os.path.exists(f"{etc}/resolv.conf")), "")
 
 
 def resolvers(etc: str) -> list[str]:

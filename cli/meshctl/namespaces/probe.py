@@ -13,7 +13,7 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from functools import partial
 from ipaddress import ip_address
 from typing import Any, Protocol, TypeVar
@@ -74,20 +74,20 @@ def endpoint_namespace_runner(end: Mapping[str, str]) -> Iterator[NamespaceRunne
         return
     seen = {os.stat("/proc/self/ns/net").st_ino}
     for path in _namespace_paths():
-        with suppress(OSError, CommandError):
-            inode = os.stat(path).st_ino
-            if inode in seen:
-                continue
-            seen.add(inode)
-            with open_namespace(path) as namespace:
+        # The path's process may end at any time, so the namespace is opened only once.
+        with ExitStack() as stack:
+            try:
+                if os.stat(path).st_ino in seen:
+                    continue
+                namespace = stack.enter_context(open_namespace(path))
+                seen.add(os.fstat(namespace.fd).st_ino)
                 found = namespace.run(partial(_has_interface, end))
+            except (OSError, CommandError):
+                continue
             if found:
-                break
-    else:
-        yield None
-        return
-    with open_namespace(path) as namespace:
-        yield namespace.run
+                yield namespace.run
+                return
+    yield None
 
 
 def _namespace_paths() -> Iterator[str]:

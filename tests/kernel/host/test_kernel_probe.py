@@ -1,12 +1,14 @@
 """What `meshctl trace` finds by its own probes, from a container's namespace."""
 
 import socket
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
-from meshctl.namespaces import probe
+from meshctl.namespaces import lookup, probe
 from tests.kernel.iproute2 import ip_batch
 
 
@@ -44,6 +46,44 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
     assert found("10.8.0.1", "10.8.0.2")["answer"] == "silent"
     with probe.endpoint_namespace_runner({"id": "", "mac": "02:00:00:00:00:00", "ip": "10.8.0.1"}) as nowhere:
         assert nowhere is None
+
+
+@contextmanager
+def process_in(netns):
+    """Run a process in a namespace, until its input is closed."""
+    with netns.call(lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)) as process:
+        yield process
+
+
+@pytest.mark.parametrize("step", ["open_namespace", "_has_interface"])
+def test_a_container_is_found_although_its_first_process_ends_meanwhile(pair, monkeypatch, step):
+    one, _, mac = pair
+    original = getattr(probe, step)
+    with process_in(one) as brief, process_in(one) as lasting:
+
+        def paths():
+            monkeypatch.setattr(probe, step, end_process_first)
+            return [f"/proc/{each.pid}/ns/net" for each in (brief, lasting)]
+
+        def end_process_first(argument):
+            brief.stdin.close()
+            brief.wait()
+            return original(argument)
+
+        monkeypatch.setattr(probe, "_namespace_paths", paths)
+        with probe.endpoint_namespace_runner({"id": "", "mac": mac, "ip": "10.8.0.1"}) as within:
+            assert within(lambda: probe.source_address_for("10.8.0.2")) == "10.8.0.1"
+
+
+def test_a_containers_files_are_those_of_its_oldest_process(make_netns, monkeypatch):
+    netns = make_netns()
+    with process_in(netns) as oldest:
+        time.sleep(0.02)  # start times are counted in ticks of 10 ms
+        with process_in(netns) as younger:
+            # After the pids have wrapped around, /proc lists the younger process first.
+            listed = {"/proc/[0-9]*": [f"/proc/{each.pid}" for each in (younger, oldest)]}
+            monkeypatch.setattr(lookup.glob, "iglob", lambda pattern: listed.get(pattern, []))
+            assert netns.call(lookup.container_etc_path) == f"/proc/{oldest.pid}/root/etc"
 
 
 def test_an_endpoint_that_shares_its_parents_mac_is_found_by_its_alias(pair, make_netns):
