@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from meshd.config import VXLAN_OVERHEAD_V6
+from meshd.core.plan import names
 
 # The outcome of a diagnosis step. "out" marks a service backend that gets no new connections, and "warn" a
 # problem that does not stop the traced packets.
@@ -24,6 +25,7 @@ Answer = Literal["", "answered", "refused", "silent", "unreachable"]
 the sender has no route. "" means that there is no result.
 """
 
+TUNNEL_PROBES = 32  # how many probes a daemon sends; enough to reveal partial loss
 LOSS_MIN = 2  # a single lost probe may be chance
 LOSS_PERCENT = 5  # packet loss from this share is a fault; less is a warning
 
@@ -330,6 +332,7 @@ class PathEvidence(msgspec.Struct, frozen=True):
     sockets: Survey = Survey()  # if the target is not in ``inside``: a survey with only its ``listening``
     onward: bool = False  # the target is a cluster host's address, and that host follows the probes further
     remote: bool = False  # the source is on another host than the one that runs the trace
+    passive: bool = False  # the source sends no probes, so its traced packets are those of its applications
 
     def of(self, end: End) -> HostEvidence:
         """Return the evidence from the host of one end, or empty evidence if that host did not answer."""
@@ -347,8 +350,19 @@ class PathEvidence(msgspec.Struct, frozen=True):
     def seen(self, end: End, flow: str) -> Seen:
         """Return what happened to the group of traced packets named ``flow``, on the host of ``end``."""
         seen = self.of(end).seen.get(flow, Seen())
-        if end.is_host and flow.endswith("_bare") and {"port_in", "taken"} <= seen.stages:
-            # A service's backend reaches the host from the bridge itself, and not through the host's port.
+        if not flow.endswith("_bare"):
+            return seen
+        if self.passive and not seen.dropped and seen.stages & {"port_out", "leaves", "taken"}:
+            # An application's packets show a fault only if they stop on this host. If they or their answers
+            # are missing elsewhere, they may have arrived just outside the time that was traced.
+            return Seen()
+        # A service's backend reaches an attached host from the bridge itself, and not through its port.
+        is_delivered = end.is_host and {"port_in", "taken"} <= seen.stages
+        if flow == "back_bare" and seen.devices.get("leaves", "").startswith(names.HOST):
+            # An attached host forwards a backend's answers through its own device. They then have the
+            # service's address as their source, so the packet trace does not follow them further.
+            is_delivered |= len({source for source, _, _ in seen.headers.values()}) > 1
+        if is_delivered:
             return msgspec.structs.replace(seen, stages=seen.stages | {"port_out"})
         return seen
 
@@ -381,7 +395,8 @@ class PathEvidence(msgspec.Struct, frozen=True):
         """Yield (sender, receiver, lost, sent) for each direction that loses some tunnel probes, not all."""
         ends = (self.source, self.target)
         for flow, (sender, receiver) in (("out", ends), ("back", ends[::-1])) if self.tunnelled else ():
-            sent = self.seen(sender, flow).counts.get("leaves", 0)
+            # Any further probes are those of another trace, which the receiver may not have traced in full.
+            sent = min(self.seen(sender, flow).counts.get("leaves", 0), TUNNEL_PROBES)
             lost = sent - self.seen(receiver, flow).counts.get("arrives", 0)
             if LOSS_MIN <= lost < sent:
                 yield sender, receiver, lost, sent

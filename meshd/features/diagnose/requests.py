@@ -39,6 +39,11 @@ class TraceRequest(
     udp: bool = False
     lookup: Lookup | None = None
 
+    @property
+    def passive(self) -> bool:
+        """Whether meshctl sends no probes from the source."""
+        return self.reply is None and self.lookup is None
+
 
 class PingRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The target of a ping. ``to`` is a host or an endpoint."""

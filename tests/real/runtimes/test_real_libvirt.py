@@ -544,3 +544,23 @@ def test_plain_qemu(lan, stack):
     first.sh("systemctl stop qemu")
     wait_for("the guest's end", lambda: endpoint(first, "vm2")["readiness"] == "unhealthy", UNIT_S)
     first.sh(f"{DETACH}; {DELETE_TAP}")
+
+
+def test_trace_finds_no_fault_while_a_guest_calls_a_service(lan, stack):
+    first, _, third = lan.hosts
+    web = container(stack, lan, name="backend")
+    third.sh("meshctl service create vms backend --port 80:8000")
+    stack.callback(third.sh, "meshctl service rm backend")
+    first.sh("meshctl attach vms --host")
+    stack.callback(first.sh, "meshctl detach vms --host")
+    libvirt.define(first, "vm1", INTERFACE, METADATA)
+    first.sh(START)
+    ip = address(first, "vm1")
+    calls = "for _ in $(seq 600); do (echo; sleep 0.3) | nc backend 80; done"
+    inside(web, ip, f"({calls}) </dev/null >/answers 2>&1 &\ntrue")
+    wait_for("the service's answer", lambda: f"backend {ip}" in inside(web, ip, "cat /answers"), UNIT_S)
+    for host in lan.hosts:
+        said = host.run("meshctl", "trace", "vm1", "backend", "--port", "80", check=False).stdout
+        assert "partly: nothing wrong was found up to service backend port 80, but no reply" in said
+        assert "meshd cannot send from inside a virtual machine" in said
+    assert "fine: backend reaches vm1" in third.sh(f"meshctl trace backend vm1 --port {libvirt.ECHO_PORT}")

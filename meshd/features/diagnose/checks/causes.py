@@ -210,12 +210,13 @@ def route_bypasses_bridge(
     place: FaultLocation, route: Route | None, bridge: Device | None, subnet: str, network: str
 ) -> Iterator[Fault]:
     """Report that a host does not route the packets for one of its containers to that container's bridge."""
+    # An attached host reaches the bridge through an endpoint of its own, whose address is rightly local.
+    own_device = bridge and names.HOST + bridge.name.removeprefix(names.BRIDGE)
+    if route is None or (route.kind == "local" and route.subnet_device == own_device):
+        return
     yield from no_route_faults(place, route)
     yield from misrouting_faults(place, route)
-    if route is None or bridge is None:
-        return
-    # With --host-access, the host reaches the bridge through an endpoint of its own.
-    if route.device != names.HOST + bridge.name.removeprefix(names.BRIDGE):
+    if bridge is not None and route.device != own_device:
         yield from subnet_overlap_faults(place, route, bridge, subnet, network, also_equal=True)
 
 

@@ -425,8 +425,10 @@ def _explain_nothing_sent(leg: LegEvidence) -> LegFindings:
     route = path.container(sender).routes.get("out")
     port = leg.survey.device(leg.queue)
     device = leg.survey.device(f"interface {sender.id}")
-    if (route is not None and route.neighbour == "failed") or leg.arp.unresolved:
-        unresolved = [route.gateway or route.destination] if route else [*leg.arp.unresolved]
+    # The bridge answers for an endpoint on another host, and those answers pass no hook that is traced.
+    asked = [ip for ip in leg.arp.unresolved if not (path.tunnelled and ip == way.receiver.ip)]
+    if (route is not None and route.neighbour == "failed") or asked:
+        unresolved = [route.gateway or route.destination] if route else asked
         yield from _unanswered_neighbour_lookup(leg, unresolved)
     elif port.xdp or device.xdp or port.filters:
         yield LastSeenLocation(f"{way.what} or their answers disappear at {port.name}", leg.place.host)

@@ -9,14 +9,11 @@ from meshd.core.plan import names
 from meshd.core.plan.reserved_numbers import HEALTH_CHECK_PRIORITY
 from meshd.features.diagnose.evidence import known
 from meshd.features.diagnose.evidence.evidence_request import EvidenceRequest, is_local_bridged_container
-from meshd.features.diagnose.facts import Answer
+from meshd.features.diagnose.facts import TUNNEL_PROBES, Answer
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.firewall import probe_matches
 
-# The number of probes that the daemon sends, and their interval. There are enough to reveal partial loss, and
-# they span more than 1 s, so that the kernel retries ARP meanwhile.
-PROBES = 32
-PROBE_EVERY_S = 0.033
+PROBE_EVERY_S = 0.033  # the tunnel probes span more than 1 s, so that the kernel retries ARP meanwhile
 ANSWER_S = 3.5  # timeout of a TCP probe; the kernel gives up resolving a neighbour after 3 s
 IP_TRANSPARENT = 19  # linux/in.h
 IPV6_TRANSPARENT = 75  # linux/in6.h
@@ -39,7 +36,7 @@ async def send_tunnel_probes(cluster: Cluster, request: EvidenceRequest) -> None
     if not is_local_bridged_container(cluster, source):
         target, source = request.ends
     crosses_tunnel = is_local_bridged_container(cluster, source) and target.host not in ("", source.host)
-    for _ in range(PROBES):
+    for _ in range(TUNNEL_PROBES):
         if crosses_tunnel:
             with (
                 suppress(OSError),

@@ -52,7 +52,7 @@ async def first_fault(
             return fault
         path = collect.describe_path(cluster, source, end, endpoint.network)
         path = replace(path, source=end if path.looped else source, port=port, sockets=sockets)
-        path = replace(path, original=trace.command if port else "")
+        path = replace(path, original=trace.command if port else "", passive=trace.request.passive)
         path = await collect.collect_path_evidence(cluster, path, endpoint.network)
         fault = most_likely_fault(check_container_path(path))
         if fault is not None and fault.cause is Cause.PORT:

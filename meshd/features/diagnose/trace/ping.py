@@ -1,5 +1,7 @@
 """Runs `meshctl ping`: chooses the paths that test this host's connection to another, and judges them."""
 
+from msgspec.structs import replace
+
 from meshd import shell
 from meshd.core.state.lookup import matching_hosts
 from meshd.core.state.networks.encrypted import is_encrypted
@@ -39,7 +41,7 @@ async def diagnose_path_from_host(context: TraceContext, request: PingRequest) -
     for source, target, network in _choose_ping_paths(
         cluster, host, endpoint, _broken_transports(context.prober, host)
     ):
-        path = collect.describe_path(cluster, source, target, network)
+        path = replace(collect.describe_path(cluster, source, target, network), passive=True)
         path = await collect.collect_path_evidence(cluster, path, network)
         found += [each for each in check_host_path(path, endpoint=endpoint is not None) if each not in found]
         if faults.most_likely_fault(found):

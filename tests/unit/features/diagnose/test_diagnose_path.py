@@ -584,3 +584,69 @@ def test_the_remedy_for_a_ban_in_iptables_legacy_accepts_the_address(by_address,
     survey = Survey(legacy=(Rule("iptables-legacy", "filter", "INPUT", 1, by_address),))
     found = judge(broken(there={**seen(THERE, out=came), "survey": survey}))
     assert found.remedy.endswith(f"-I INPUT {accepted} -j ACCEPT")
+
+
+BRIDGED = Seen(frozenset({"port_in", "port_out"}))
+DB_PORT = Survey({f"port {DB.id}": Device("mhbb")})
+
+
+@pytest.mark.parametrize(
+    ("here", "there"),
+    [
+        ({"out_bare": BRIDGED, "out_container": LEFT}, {}),
+        ({"out_bare": BRIDGED}, {"out_bare": BRIDGED}),
+    ],
+    ids=["not seen to arrive", "not seen to be answered"],
+)
+def test_missing_packets_are_a_fault_only_if_they_are_probes(here, there):
+    path = broken(seen(HERE, **here), {**seen(THERE, **there), "survey": DB_PORT}, reply=None)
+    assert not judge(path).ok
+    assert judge(replace(path, passive=True)).ok
+
+
+@pytest.mark.parametrize(
+    ("flow", "words"),
+    [
+        (replace(BRIDGED, dropped=RULE), RULE),
+        (Seen(frozenset({"port_in", "arrives"})), "iptables-legacy"),
+    ],
+)
+def test_an_applications_packets_that_stop_on_a_host_are_a_fault(flow, words):
+    there = {
+        **seen(THERE, out_bare=flow),
+        "survey": Survey(legacy=(Rule("iptables-legacy", "filter", "FORWARD"),)),
+    }
+    assert words in judge(broken(there=there, reply=None, passive=True, subnet="10.1.0.0/24")).verdict
+
+
+@pytest.mark.parametrize(
+    ("device", "source", "ok"),
+    [("mox1", "10.1.0.9", True), ("eth0", "10.1.0.9", False), ("mox1", DB.ip, False)],
+)
+def test_a_backends_answers_may_leave_through_an_attached_hosts_device(device, source, ok):
+    headers = {"arrives": (DB.ip, WEB.ip, 1), "leaves": (source, WEB.ip, 1)}
+    answers = Seen(
+        frozenset({"port_in", "arrives", "routed", "leaves"}), devices={"leaves": device}, headers=headers
+    )
+    assert judge(broken(seen(HERE, back_bare=answers), reply=None, subnet="10.1.0.0/24")).ok == ok
+
+
+@pytest.mark.parametrize(("arrived", "ok"), [(40, True), (32, True), (20, False)])
+def test_another_traces_tunnel_probes_do_not_count_as_lost(arrived, ok):
+    here = seen(HERE, out=replace(LEFT, counts={"leaves": 64}))
+    there = seen(THERE, out=replace(CAME, counts={"arrives": arrived}))
+    assert judge(broken(here, there, reply=None)).ok == ok
+
+
+@pytest.mark.parametrize(("device", "blamed"), [("mox1", False), ("eth0", True)])
+def test_a_local_address_is_no_conflict_on_an_attached_hosts_own_device(device, blamed):
+    route = Route(DB.ip, "local", "lo", subnet_device=device)
+    survey = Survey({"bridge": Device("mo1")}, {f"to {DB.id}": route})
+    found = judge(broken(there={"answer": "silent", "survey": survey}, reply=None, port=80))
+    assert ("host2 has the address 10.1.0.3 itself" in found.verdict) == blamed
+
+
+@pytest.mark.parametrize(("asked", "words"), [(WEB.ip, "db sends no answer"), ("10.1.0.9", "asks in vain")])
+def test_an_arp_request_that_the_bridge_answers_is_not_blamed(asked, words):
+    flows = seen(THERE, out_bare=BRIDGED, back_arp=Seen(unresolved=(asked,)))
+    assert words in judge(broken(there={**flows, "survey": DB_PORT}, subnet="10.1.0.0/24")).verdict
