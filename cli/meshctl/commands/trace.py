@@ -27,6 +27,7 @@ LIMITS = {
     "tc": "a tc qdisc may slow the traffic down",
     "application": "the application may be frozen",
     "untested": "the UDP ports were not tested",
+    "overflow": "a packet trace is incomplete",
     "monitor": "the path monitor reports an outage",
     "client": "the client may not be connected",
     "mtu": "large packets other than TCP may be lost",

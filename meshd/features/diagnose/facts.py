@@ -122,6 +122,7 @@ class Seen(msgspec.Struct, frozen=True):
     to_mac: str = ""
     unresolved: tuple[str, ...] = ()
     headers: dict[str, tuple[str, str, int]] = {}
+    overflowed: bool = False  # the kernel lost trace events, so packets may have passed unseen
 
 
 class Qdisc(msgspec.Struct, frozen=True):
@@ -352,10 +353,10 @@ class PathEvidence(msgspec.Struct, frozen=True):
         seen = self.of(end).seen.get(flow, Seen())
         if not flow.endswith("_bare"):
             return seen
-        if self.passive and not seen.dropped and seen.stages & {"port_out", "leaves", "taken"}:
+        if self.passive and seen.stages & {"port_out", "leaves", "taken"}:
             # An application's packets show a fault only if they stop on this host. If they or their answers
             # are missing elsewhere, they may have arrived just outside the time that was traced.
-            return Seen()
+            return Seen(dropped=seen.dropped, dropped_by=seen.dropped_by)
         # A service's backend reaches an attached host from the bridge itself, and not through its port.
         is_delivered = end.is_host and {"port_in", "taken"} <= seen.stages
         if flow == "back_bare" and seen.devices.get("leaves", "").startswith(names.HOST):
@@ -390,6 +391,11 @@ class PathEvidence(msgspec.Struct, frozen=True):
         A complete trace between two hosts is never empty, because it includes the daemons' own traffic.
         """
         return bool(self.of(end).seen)
+
+    def overflowed(self, host_name: str) -> bool:
+        """Whether a host's packet trace is incomplete, because there were too many packets."""
+        ends = (end for end in (self.source, self.target) if end.host_name == host_name)
+        return any(seen.overflowed for end in ends for seen in self.of(end).seen.values())
 
     def tunnel_losses(self) -> Iterator[tuple[End, End, int, int]]:
         """Yield (sender, receiver, lost, sent) for each direction that loses some tunnel probes, not all."""

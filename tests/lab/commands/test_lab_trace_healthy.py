@@ -26,7 +26,7 @@ NOT_ON = {"blue": "client", "green": "host"}  # a network takes either attached 
 QUICK = ("blue", "guest", "service", "other_host", "busy")
 WITH_PORT = ("--port", str(PORT))
 CALL_EVERY_S = 0.02
-BLAME = re.compile(r"WRONG|WARNING|wrong:|warning:|suspected|last seen")
+BLAME = re.compile(r"WRONG|wrong:|warning:(?! \S+ could not trace all packets)|suspected|last seen")
 
 
 class End(NamedTuple):
@@ -144,9 +144,7 @@ def misjudged(done, verdict):
 def expected_verdict(source, on):
     if on is source.host and source.kind != "guest":
         return f"fine: {source.name} reaches "
-    return (
-        "(?s)not tried: .*partly: nothing wrong was found .*, but no reply has confirmed that the path works"
-    )
+    return "(?s)not tried: .*partly: nothing wrong was found .*, but .*no reply has confirmed that the path works"
 
 
 def cases():
@@ -172,7 +170,12 @@ def test_working_path_has_no_fault(networks, name, source_kind, target_kind, pla
             for options in ((), WITH_PORT)
         ]
         if target.kind != "service" and place == "other_host":
-            runs.append((pool.submit(source.host.meshctl, "ping", target.name), "fine: "))
+            runs.append(
+                (
+                    pool.submit(source.host.meshctl, "ping", target.name),
+                    "fine: |but a packet trace is incomplete",
+                )
+            )
         wrong = [text for run, verdict in runs if (text := misjudged(run.result(), verdict))]
     assert not wrong, "\n".join(wrong)
 

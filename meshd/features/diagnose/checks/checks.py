@@ -23,7 +23,7 @@ from meshd.features.diagnose.checks.legs import (
     PathSegmentKind,
     TrafficToAccept,
 )
-from meshd.features.diagnose.facts import Device, End, HostUnderlayInfo, PathEvidence, Route, Seen
+from meshd.features.diagnose.facts import Device, End, HostUnderlayInfo, PathEvidence, Route, Seen, Step
 from meshd.features.diagnose.faults import (
     Cause,
     Certainty,
@@ -66,7 +66,13 @@ def check_legs(legs: Iterable[LegEvidence]) -> Iterator[Finding]:
             if leg.stalled or not if_stalled:
                 findings += function(leg)
         if findings:
-            yield most_likely_fault(findings) or findings[0]
+            best = most_likely_fault(findings) or findings[0]
+            is_inferred = isinstance(best, LastSeenLocation) or best.certainty is Certainty.SILENCE
+            if is_inferred and leg.way.path.overflowed(host := leg.place.host):
+                detail = f"{host} could not trace all packets, so it is not known how far the probes got"
+                yield Step("overflow", "warn", detail, host, "try again when the path is less busy")
+            else:
+                yield best
             return
         if leg.passed is not None:
             yield leg.passed

@@ -114,7 +114,7 @@ def to_observed_probes(result: packetwatch.FlowTrace) -> Seen:
     """Convert the result of tracing one flow to ``Seen``, the type that is sent as JSON."""
     fields = result._asdict()
     rules = {name: fields[name]._asdict() for name in ("dropped_by", "changed_by") if fields[name]}
-    return msgspec.convert(fields | rules, Seen)
+    return msgspec.convert(fields | rules | {"overflowed": bool(result.stages and not result.counts)}, Seen)
 
 
 def _listeners_on_port(protocol: int, port: int) -> list[sockets.Listener]:

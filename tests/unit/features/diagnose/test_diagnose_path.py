@@ -595,8 +595,12 @@ DB_PORT = Survey({f"port {DB.id}": Device("mhbb")})
     [
         ({"out_bare": BRIDGED, "out_container": LEFT}, {}),
         ({"out_bare": BRIDGED}, {"out_bare": BRIDGED}),
+        (
+            {"out_bare": replace(BRIDGED, dropped="drop", dropped_by=Rule("inet", "meshd", "m_replies", 1))},
+            {},
+        ),
     ],
-    ids=["not seen to arrive", "not seen to be answered"],
+    ids=["not seen to arrive", "not seen to be answered", "after a routine drop"],
 )
 def test_missing_packets_are_a_fault_only_if_they_are_probes(here, there):
     path = broken(seen(HERE, **here), {**seen(THERE, **there), "survey": DB_PORT}, reply=None)
@@ -650,3 +654,12 @@ def test_a_local_address_is_no_conflict_on_an_attached_hosts_own_device(device, 
 def test_an_arp_request_that_the_bridge_answers_is_not_blamed(asked, words):
     flows = seen(THERE, out_bare=BRIDGED, back_arp=Seen(unresolved=(asked,)))
     assert words in judge(broken(there={**flows, "survey": DB_PORT}, subnet="10.1.0.0/24")).verdict
+
+
+@pytest.mark.parametrize("overflowed", ["host1", "host2"])
+def test_probes_that_an_incomplete_packet_trace_lacks_are_not_blamed_on_a_firewall(overflowed):
+    here = seen(HERE, out=replace(LEFT, overflowed=overflowed == "host1"))
+    there = seen(THERE, out=Seen(), back=replace(LEFT, overflowed=overflowed == "host2"))
+    found = judge(broken(here, there, reply=None, passive=True))
+    warnings = [step.step for step in found.steps if step.state == "warn"]
+    assert (found.ok, warnings) == ((True, ["overflow"]) if overflowed == "host2" else (False, []))
