@@ -379,7 +379,9 @@ GONE = {  # the fault, the container's host, and the repair if starting it is no
 def test_the_hint_for_a_removed_endpoint_leads_to_its_container(site, name):
     script, where, repair = GONE[name]
     case, host = Case(script[:2]), site.engines["host1"].host
-    hint = rf"last ran on {where}, until .*\n.*on {where}, .*`docker (logs .*)`, then run `docker (start .*)`"
+    hint = (
+        rf"last ran on {where}, until .*\n.*on {where}, .*`docker (logs .*)`, then run `docker (start .*?)`"
+    )
 
     commands = []
 
