@@ -208,7 +208,9 @@ def test_the_server_never_accepts_vxlan_from_the_private_address_of_a_host_that_
         for host in (first, far):
             site.join(host)
         site.all_alive()
-        site.join(neighbour, gossip={"seeds": [first.address]})  # it meets a host on its own LAN first
+        # It meets a host on its own LAN first. Only the server would accept a single-use token.
+        shared = server.json("token", "--shared")["token"]
+        site.join(neighbour, token=shared, gossip={"seeds": [first.address]})
         site.all_alive()
         server.wait_in_sync()
         wait_for("the monitor has caught up", RESUMES_S, lambda: has_logged("after"))
