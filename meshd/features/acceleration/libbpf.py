@@ -5,7 +5,7 @@ A function that returns a number reports a failure as a negative errno.
 
 import ctypes
 import functools
-from ctypes import c_char_p, c_int, c_size_t, c_uint64, c_void_p
+from ctypes import c_char_p, c_int, c_size_t, c_uint32, c_uint64, c_void_p
 from typing import Any
 
 from meshd.errors import MeshdError
@@ -24,6 +24,10 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "bpf_object__find_map_fd_by_name": (c_int, c_void_p, c_char_p),
     "bpf_program__set_log_buf": (c_int, c_void_p, c_void_p, c_size_t),
     "bpf_program__fd": (c_int, c_void_p),
+    "bpf_link_create": (c_int, c_int, c_int, c_int, c_void_p),
+    "bpf_prog_query": (c_int, c_int, c_int, c_uint32, c_void_p, c_void_p, c_void_p),
+    "bpf_map_lookup_and_delete_elem": (c_int, c_int, c_char_p, c_void_p),
+    "bpf_map_lookup_batch": (c_int, c_int, c_void_p, c_void_p, c_void_p, c_void_p, c_void_p, c_void_p),
     "bpf_map_update_elem": (c_int, c_int, c_char_p, c_char_p, c_uint64),
     "bpf_map_delete_elem": (c_int, c_int, c_char_p),
     "bpf_map_lookup_elem": (c_int, c_int, c_char_p, c_void_p),

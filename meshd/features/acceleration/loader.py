@@ -17,7 +17,7 @@ from meshd.system.kernel.netlink.netlink import NETLINK_NETFILTER, Netlink
 OBJECT = Path(__file__).with_name("bpf") / "programs.o"
 KERNEL_TYPES = Path("/sys/kernel/btf")
 
-MAPS = ("endpoints", "devices", "settings", "counters", "programs")
+MAPS = ("endpoints", "devices", "settings", "counters", "programs", "young", "ended")
 STUBS = ("meshd_port", "meshd_vxlan", "meshd_nic")
 
 _LOG_BYTES = 1 << 24  # for the verifier's log, which must fit completely on Linux 6.1

@@ -5,9 +5,10 @@ import errno
 import itertools
 import os
 import struct
+import threading
 from collections import Counter
 from collections.abc import Mapping
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from meshd.errors import KernelError
 from meshd.features.acceleration.libbpf import load_libbpf
@@ -22,7 +23,7 @@ _U32 = struct.Struct("=I")
 _ADDRESS = struct.Struct("=II16s")  # VNI, IP version, address
 _LOCATION = struct.Struct("=I4sI6s??HH")  # ifindex, VTEP, serial, MAC, remote, nat_target, source ports
 _UNDERLAY = struct.Struct("=I4s2s2x")  # ifindex, VTEP, VXLAN port
-_SETTINGS = struct.Struct(f"={_UNDERLAY.size}sHHI")
+_SETTINGS = struct.Struct(f"={_UNDERLAY.size}sHHIHH")
 
 
 class _Settings(NamedTuple):
@@ -30,6 +31,8 @@ class _Settings(NamedTuple):
     sample_all: bool = False
     sample_udp: bool = False
     tcp_epoch: int = 0
+    record_young: bool = False
+    paused: bool = False
 
 
 class Address(NamedTuple):
@@ -59,7 +62,7 @@ class Underlay(NamedTuple):
 
 
 class Maps:
-    """Owns the descriptors from ``loader.load``. Use it from one thread, in the host's namespace."""
+    """Owns the descriptors from ``loader.load``. Any thread may change settings; only one, the entries."""
 
     def __init__(self, fds: Mapping[str, int]) -> None:
         self._libbpf = load_libbpf()
@@ -69,11 +72,17 @@ class Maps:
         self._serials = itertools.count(1)
         self._epochs = itertools.count(1)
         self._settings = _Settings()
+        self._lock = threading.Lock()  # guards the settings, and closing
 
     def close(self) -> None:
         """End acceleration. Filters that are still attached no longer do anything."""
-        while self._fds:
-            os.close(self._fds.popitem()[1])
+        with self._lock:
+            while self._fds:
+                os.close(self._fds.popitem()[1])
+
+    def descriptor(self, name: str) -> int:
+        """Return the descriptor of a map."""
+        return self._fds[name]
 
     def program(self, role: Role) -> int:
         """Return the descriptor of the program to attach to a device."""
@@ -107,20 +116,28 @@ class Maps:
         if underlay is not None:
             port = underlay.port.to_bytes(2, "big")
             value = _UNDERLAY.pack(underlay.device, _require_ipv4(underlay.vtep), port)
-        self._write_settings(self._settings._replace(underlay=value))
+        self._write_settings(underlay=value)
 
     def sample_all(self, on: bool) -> None:
         """Send all packets over the bridge, still hidden from conntrack, or end that. Raises KernelError."""
-        self._write_settings(self._settings._replace(sample_all=on))
+        self._write_settings(sample_all=on)
 
     def sample_udp(self, on: bool) -> None:
         """Do the same for the UDP packets to other hosts. Raises KernelError."""
-        self._write_settings(self._settings._replace(sample_udp=on))
+        self._write_settings(sample_udp=on)
+
+    def record_young(self, on: bool) -> None:
+        """Record new TCP connections in the map ``young`` instead of sampling them. Raises KernelError."""
+        self._write_settings(record_young=on)
+
+    def pause(self, on: bool) -> None:
+        """Leave all packets to the ordinary path, or end that. Raises KernelError."""
+        self._write_settings(paused=on)
 
     def set_tcp_tracked(self, tracked: bool) -> None:
         """Start or stop the samples of TCP. A start forgets all earlier samples. Raises KernelError."""
         if tracked != bool(self._settings.tcp_epoch):
-            self._write_settings(self._settings._replace(tcp_epoch=next(self._epochs) if tracked else 0))
+            self._write_settings(tcp_epoch=next(self._epochs) if tracked else 0)
 
     def counters(self) -> dict[str, int]:
         """Return the number of packets on each of PATHS since loading. Raises KernelError."""
@@ -133,9 +150,12 @@ class Maps:
             totals[path] = sum(per_cpu)
         return totals
 
-    def _write_settings(self, settings: _Settings) -> None:
-        self._put("settings", _U32.pack(0), _SETTINGS.pack(*settings))
-        self._settings = settings
+    def _write_settings(self, **changes: Any) -> None:
+        with self._lock:
+            settings = self._settings._replace(**changes)
+            if self._fds and settings != self._settings:
+                self._put("settings", _U32.pack(0), _SETTINGS.pack(*settings))
+                self._settings = settings
 
     def _add(self, address: Address, location: Location) -> None:
         vtep = location.vtep and _require_ipv4(location.vtep)

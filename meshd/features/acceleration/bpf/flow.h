@@ -9,6 +9,7 @@
 
 #include "packet.h"
 #include "samples.h"
+#include "young.h"
 
 #define ENOENT			2
 #define ICMP_HEADER_BYTES	8
@@ -146,15 +147,25 @@ static __always_inline enum packet_path judge(struct __sk_buff *skb, struct pack
 		return UNSUPPORTED;
 	if (is_special_port(packet->source_port) || is_special_port(packet->destination_port))
 		return UNSUPPORTED;
-	if (may_be_translated(packet) || is_tracked(skb, packet))
-		return TRACKED;
 
 	const struct settings *now = current_settings();
 
+	if (!now)
+		return UNLISTED;
+
+	bool tracked = may_be_translated(packet) || is_tracked(skb, packet);
+	bool is_known = false; /* network policy can do without the packet */
+
+	/* A young connection is followed on every path, or its entry would miss its end. */
+	if (packet->protocol == IPPROTO_TCP && !error)
+		is_known = !now->tcp_epoch ||
+			   follow_young(packet, now->record_young && !now->sample_all && !now->paused && !tracked);
+	if (now->paused)
+		return UNLISTED;
+	if (tracked)
+		return TRACKED;
 	/* Conntrack would call an error about an unknown flow invalid. Sampling hides the error from it. */
-	if (error || !now || now->sample_all)
-		return SAMPLED;
-	if ((packet->protocol == IPPROTO_UDP || now->tcp_epoch) && needs_sample(packet, now->tcp_epoch, final))
+	if (error || now->sample_all || (!is_known && needs_sample(packet, now->tcp_epoch, final)))
 		return SAMPLED;
 	if (now->sample_udp && packet->protocol == IPPROTO_UDP && packet->receiver.remote)
 		return SAMPLED;

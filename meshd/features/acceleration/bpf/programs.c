@@ -86,7 +86,8 @@ static __always_inline bool may_decapsulate(struct __sk_buff *skb, const struct 
 	if (!locate_ends(packet, bpf_ntohl(tunnel->vni) >> 8) || !packet->sender.vtep ||
 	    packet->sender.vtep != tunnel->ip.saddr)
 		return false;
-	return judge(skb, packet, false) == REDIRECTED && is_redundant(tunnel, packet);
+	/* `judge` comes last, because it forgets a young connection at its last segment. */
+	return read_transport(skb, packet) && is_redundant(tunnel, packet) && judge(skb, packet, false) == REDIRECTED;
 }
 
 /* Handles any packet that the NIC receives. from_vxlan counts the VXLAN packets that are left to the kernel. */
