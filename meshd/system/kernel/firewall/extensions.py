@@ -55,23 +55,34 @@ def rewrite_as_nft(rule: dict[str, Any], expressions: bytes) -> None:
         for i, part in enumerate(rule["expr"])
         if verdicts.iptables_extension_name(part, "match") == "conntrack"
     ]
-    if len(places) == 1 and len(info := settings.get("conntrack", b"")) >= _CONNTRACK.size:
-        tested, inverted, mask = _CONNTRACK.unpack_from(info)
-        if tested & ~XT_CONNTRACK_STATE_ALIAS == XT_CONNTRACK_STATE and not mask & ~sum(STATES.values()):
-            states = [name for name, bit in STATES.items() if bool(mask & bit) != bool(inverted)]
-            rule["expr"][places[0]] = {
-                "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": states}
-            }
+    if len(places) == 1 and (states := parse_conntrack_states(settings.get("conntrack", b""))) is not None:
+        rule["expr"][places[0]] = {"match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": states}}
 
 
-def _parse_multiport_dports(info: bytes) -> verdicts.Part | None:
+def parse_conntrack_states(info: bytes) -> list[str] | None:
+    """Return the states that ``-m conntrack`` matches, or None if it also tests something else."""
+    if len(info) < _CONNTRACK.size:
+        return None
+    tested, inverted, mask = _CONNTRACK.unpack_from(info)
+    if tested & ~XT_CONNTRACK_STATE_ALIAS != XT_CONNTRACK_STATE or mask & ~sum(STATES.values()):
+        return None
+    return [name for name, bit in STATES.items() if bool(mask & bit) != bool(inverted & XT_CONNTRACK_STATE)]
+
+
+def parse_multiport_ranges(info: bytes) -> tuple[list[tuple[int, int]], bool] | None:
+    """Return the port ranges of ``--dports`` and whether it is inverted, or None for another option."""
     if len(info) < _MULTIPORT.size or info[0] != XT_MULTIPORT_DESTINATION:
         return None
     _, count, *ports, starts_range, inverted = _MULTIPORT.unpack_from(info)
-    wanted = [
-        {"range": ports[index : index + 2]} if starts_range[index] else port
-        for index, port in enumerate(ports[:count])
-    ]
+    ends = [ports[index + bool(starts_range[index])] for index in range(count)]
+    return [*zip(ports, ends, strict=False)], inverted
+
+
+def _parse_multiport_dports(info: bytes) -> verdicts.Part | None:
+    if (parsed := parse_multiport_ranges(info)) is None:
+        return None
+    ranges, inverted = parsed
+    wanted = [first if first == last else {"range": [first, last]} for first, last in ranges]
     port = {"payload": {"protocol": "th", "field": "dport"}}
     return {"match": {"op": "!=" if inverted else "==", "left": port, "right": {"set": wanted}}}
 

@@ -31,8 +31,8 @@ NF_INET_LOCAL_IN, NF_INET_FORWARD = 1, 2
 DROP, RETURN = -1, -5
 WITHIN = 2  # the ``way`` of a packet that leaves through the device on which it arrived
 
-_INFO = struct.Struct("=32sI5I5III")
-_HEAD = struct.Struct("@32sI0Q")
+INFO = struct.Struct("=32sI5I5III")
+HEAD = struct.Struct("@32sI0Q")
 _EXTENSION = struct.Struct("=H29sB")  # xt_entry_match, xt_entry_target
 _VERDICT = struct.Struct("=i")
 _OFFSETS = struct.Struct("=HH")  # target_offset, next_offset
@@ -212,16 +212,14 @@ def _read_raw_table(family: FamilyLayout, table: str) -> tuple[tuple[Any, ...], 
         return None
     with suppress(OSError), socket.socket(family.domain, socket.SOCK_DGRAM) as sock:
         for _ in range(EAGAIN_TRIES):
-            info = _INFO.unpack(
-                _getsockopt(sock, family.level, GET_INFO, _INFO.pack(table.encode(), *[0] * 13))
-            )
-            asked = _HEAD.pack(table.encode(), info[-1]) + bytes(info[-1])
+            info = INFO.unpack(getsockopt(sock, family.level, GET_INFO, INFO.pack(table.encode(), *[0] * 13)))
+            asked = HEAD.pack(table.encode(), info[-1]) + bytes(info[-1])
             with suppress(BlockingIOError):
-                return info, _getsockopt(sock, family.level, GET_ENTRIES, asked)[_HEAD.size :]
+                return info, getsockopt(sock, family.level, GET_ENTRIES, asked)[HEAD.size :]
     return None
 
 
-def _getsockopt(sock: socket.socket, level: int, option: int, attrs: bytes) -> bytes:
+def getsockopt(sock: socket.socket, level: int, option: int, attrs: bytes) -> bytes:
     """Call getsockopt(2) with a pre-filled buffer, which Python's socket module cannot do."""
     buffer = ctypes.create_string_buffer(attrs, len(attrs))
     length = ctypes.c_uint32(len(attrs))

@@ -25,6 +25,8 @@ IPT_INV_SRCIP, IPT_INV_DSTIP, IPT_INV_PROTO = 0x08, 0x10, 0x40
 NF_NAT_RANGE_BYTES = 40  # the first revision of DNAT has a shorter struct
 # For each match, the offsets of its destination ports and of its flags for inversion.
 PORT_MATCHES = {"xt_tcp": (4, 11), "xt_udp": (4, 8), "xt_sctp": (0, 288)}
+# By the size of an address, the bytes of the IP header before the protocol, and from there to the addresses.
+HEADER_GAPS = {4: (9, 2), 16: (6, 1)}
 PASSIVE = ("counter", "log", "dynset")
 
 Byte = int | str | None
@@ -83,11 +85,11 @@ class _EvaluationBranch(NamedTuple):
 
     def load(self, register: int, size: int) -> list[Byte]:
         """Return the bytes that start at a register."""
-        return [self.registers.get(_register_offset(register) + at) for at in range(size)]
+        return [self.registers.get(register_offset(register) + at) for at in range(size)]
 
     def store(self, register: int, cells: Sequence[Byte]) -> "_EvaluationBranch":
         """Write bytes to registers, and fill the last one with zeros."""
-        padded = enumerate([*cells, *bytes(-len(cells) % 4)], _register_offset(register))
+        padded = enumerate([*cells, *bytes(-len(cells) % 4)], register_offset(register))
         return self._replace(registers={**self.registers, **dict(padded)})
 
     def ended(self, code: int = rawrules.CONTINUE) -> "_EvaluationBranch":
@@ -229,7 +231,7 @@ class _RuleWalker:
     def _packet_header_bytes(self, base: int) -> Sequence[Byte]:
         if base != NFT_PAYLOAD_NETWORK_HEADER:
             return (None, None, *PORT) if base == NFT_PAYLOAD_TRANSPORT_HEADER else ()
-        before, after = (9, 2) if len(self._packet.source) == 4 else (6, 1)
+        before, after = HEADER_GAPS[len(self._packet.source)]
         return (*[None] * before, *PROTOCOL, *[None] * after, *self._packet.source, *self._packet.destination)
 
     def _evaluate_extension(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
@@ -312,6 +314,6 @@ def _evaluate_set_lookup(
     return found
 
 
-def _register_offset(register: int) -> int:
+def register_offset(register: int) -> int:
     """Return a register's first byte. The registers of 16 bytes overlap those of 4."""
     return 16 * register if register < NFT_REG32_00 else 16 + 4 * (register - NFT_REG32_00)
