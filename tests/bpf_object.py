@@ -9,9 +9,10 @@ from pathlib import Path
 from meshd.features.acceleration.loader import OBJECT
 
 CLANG, STRIP = "clang-14", "llvm-strip-14"  # Debian 12's
+SOURCE = OBJECT.with_suffix(".c")
 
 
-def build(output: Path) -> None:
+def build(output: Path, source: Path = SOURCE) -> None:
     """Compile the programs. The object keeps its BTF, which libbpf needs, but no DWARF and no absolute path."""
     kernel_headers = f"/usr/include/{sysconfig.get_config_var('MULTIARCH')}"
     flags = [
@@ -25,8 +26,8 @@ def build(output: Path) -> None:
         "-Wextra",
         "-Werror",
     ]
-    command = [CLANG, *flags, "-idirafter", kernel_headers, "-c", "programs.c", "-o", output]
-    subprocess.run(command, cwd=OBJECT.parent, check=True)
+    command = [CLANG, *flags, "-idirafter", kernel_headers, "-c", source.name, "-o", output]
+    subprocess.run(command, cwd=source.parent, check=True)
     subprocess.run([STRIP, "--strip-debug", output], check=True)
     output.chmod(0o644)
 

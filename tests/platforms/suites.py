@@ -67,6 +67,7 @@ KERNEL_INDEPENDENT = (
 
 KERNEL_JOBS = {
     "packets with and without acceleration": ("acceleration/*_differential.py",),
+    "acceleration and NICs' drivers": ("acceleration/*_offloads.py", "acceleration/*_stacked_nics.py"),
     "acceleration": ("acceleration/*",),
     "nftables and services": ("*_nft.py", "*_pruning.py", "*_rulesets.py", "*_services.py"),
     "firewall": ("firewall/*",),
@@ -113,6 +114,13 @@ KERNEL_TESTS_ON_6_12 = (
     "rtnetlink/*_neighbours.py",
     "policy/*_sctp.py",
 )
+DRIVER_TESTS_ON_6_12 = (
+    "tests/kernel/acceleration/test_kernel_received_offloads.py",
+    "tests/kernel/acceleration/test_kernel_sent_offloads.py",
+    "tests/kernel/acceleration/test_kernel_stacked_nics.py",
+)
+"""Debian 13 has this kernel series, which accelerates by default."""
+
 LABS_ON_6_12 = (
     "tests/lab/acceleration/test_lab_acceleration.py",
     "tests/lab/networks/test_lab_cleartext.py",
@@ -185,6 +193,7 @@ def _on_newer_kernel() -> list[Job]:
     return [
         Job("demo with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *DEMO)),
         Job("kernel tests: devices and events", "6.12", (*WITH_BR_NETFILTER, *LONG_PYTEST, *files)),
+        Job("acceleration and NICs' drivers", "6.12", (*LONG_PYTEST, *DRIVER_TESTS_ON_6_12), nics=ALL_NICS),
         Job("labs: link types and acceleration", "6.12", (*MARKED_PYTEST, *LABS_ON_6_12)),
     ]
 

@@ -8,8 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests import bpf_object
+from tests.kernel.acceleration.driver import Driver
 from tests.kernel.acceleration.overlay import Overlay
 from tests.kernel.conftest import Netns
+
+pytest.register_assert_rewrite("tests.kernel.acceleration.comparison")
 
 
 @pytest.fixture(scope="module")
@@ -33,3 +37,19 @@ def overlay(request):
             wire,
             bridge_netfilter=not without,
         )
+
+
+@pytest.fixture(scope="session")
+def driver_object(tmp_path_factory):
+    if not (shutil.which(bpf_object.CLANG) and shutil.which(bpf_object.STRIP)):
+        pytest.skip("needs Debian 12's clang-14, llvm-14 and libbpf-dev")
+    output = tmp_path_factory.mktemp("bpf") / "driver.o"
+    bpf_object.build(output, Path(__file__).with_name("driver.c"))
+    return output.read_bytes()
+
+
+@pytest.fixture(scope="module")
+def driver(overlay, driver_object):
+    """The programs of driver.c. They need all that the overlay needs."""
+    with contextlib.closing(Driver(driver_object)) as loaded:
+        yield loaded

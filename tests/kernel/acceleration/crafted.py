@@ -54,6 +54,22 @@ def with_traffic_class(frame, value):
     return frame.patched(ETH_BYTES, struct.pack(">H", 0x6000 | value << 4))
 
 
+def with_options(frame):
+    """Add IPv4 options or IPv6 destination options that only pad."""
+    data = frame.data
+    if data[ETH_BYTES] >> 4 == 6:
+        head = patch(data[:54], 18, struct.pack(">HB", len(data) - 54 + 8, 60))
+        return Frame(head + bytes([UDP, 0, 1, 4, 0, 0, 0, 0]) + data[54:])
+    header = (
+        struct.pack(">BBH", 0x46, 0, len(data) - ETH_BYTES + 4)
+        + data[18:24]
+        + bytes(2)
+        + data[26:34]
+        + b"\1" * 4
+    )
+    return Frame(data[:ETH_BYTES] + patch(header, 10, checksum(header)) + data[34:])
+
+
 def tcp(source_port, destination_port, payload, sequence=1, flags=ACK):
     return (
         struct.pack(">HHIIBBHHH", source_port, destination_port, sequence, 1, 0x50, flags, 9999, 0, 0)
@@ -76,6 +92,26 @@ def build(macs, ips, protocol, segment, *, offloaded=True, segment_bytes=0):
     return Frame(patch(data, start + offset, seed), _OFFLOAD.pack(_NEEDS_CHECKSUM, *gso, start, offset))
 
 
+def behind_tunnel(inner, headers):
+    """Return a frame behind the headers of a tunnel. A checksum that was left to the device still is."""
+    flags, kind, header_bytes, segment_bytes, start, offset = _OFFLOAD.unpack(inner.offload)
+    offload = _OFFLOAD.pack(flags, kind, header_bytes, segment_bytes, start + len(headers), offset)
+    return Frame(headers + inner.data, offload)
+
+
+def completed(frame):
+    """Return a frame whose offloaded checksum is filled in."""
+    flags, _, _, _, start, offset = _OFFLOAD.unpack(frame.offload)
+    if flags & _NEEDS_CHECKSUM:
+        return Frame(patch(frame.data, start + offset, checksum(frame.data[start:])))
+    return frame
+
+
+def tagged(frame, vlan):
+    """Add an 802.1Q tag to a frame with a complete checksum."""
+    return Frame(frame.data[:12] + struct.pack(">HH", handmade.VLAN, vlan) + frame.data[12:])
+
+
 def fragments(frame, first_bytes):
     """Split a frame with a complete checksum into two IP fragments."""
     version = frame.data[ETH_BYTES] >> 4
@@ -92,10 +128,11 @@ def fragments(frame, first_bytes):
 
 
 class Tap(contextlib.AbstractContextManager):
-    """A packet socket on a device."""
+    """A packet socket on a device. The frames that it sends have the firewall mark ``mark``."""
 
-    def __init__(self, netns, device):
+    def __init__(self, netns, device, mark=0):
         self._socket = open_socket(netns, socket.AF_PACKET, socket.SOCK_RAW)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
         self._socket.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
         self._socket.setsockopt(SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)
         self._socket.bind((device, ETH_P_ALL))
@@ -109,26 +146,22 @@ class Tap(contextlib.AbstractContextManager):
 
     def received(self):
         """Return the frames that have arrived since the last call, with offloaded checksums filled in."""
-        found = []
-        for message in waiting(self._socket):
-            flags, _, _, _, start, offset = _OFFLOAD.unpack_from(message)
-            data = message[_OFFLOAD.size :]
-            found.append(
-                patch(data, start + offset, checksum(data[start:])) if flags & _NEEDS_CHECKSUM else data
-            )
-        return found
+        at = _OFFLOAD.size
+        return [completed(Frame(each[at:], each[:at])).data for each in waiting(self._socket)]
 
 
 class PagedSender:
-    """Sends frames of which only the Ethernet header is in the packet's linear part, as some drivers leave them.
+    """Sends frames of which only ``linear_bytes`` are in the packet's linear part, as some drivers leave them.
 
     The kernel builds such packets from a transmit ring (linux/if_packet.h: tpacket_req, tpacket_hdr)."""
 
     _PACKET_TX_RING, _SEND_REQUEST = 13, 1
     _SLOT = struct.Struct("=QI20x")  # status, the frame's length
 
-    def __init__(self, stack, netns, device):
+    def __init__(self, stack, netns, device, linear_bytes):
+        self._offload = _OFFLOAD.pack(0, 0, linear_bytes, 0, 0, 0)
         self._socket = stack.enter_context(open_socket(netns, socket.AF_PACKET, socket.SOCK_RAW))
+        self._socket.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
         self._socket.setblocking(True)  # so that `send` waits until the ring's only slot is free again
         ring = struct.pack("=4I", mmap.PAGESIZE, 1, mmap.PAGESIZE, 1)
         self._socket.setsockopt(SOL_PACKET, self._PACKET_TX_RING, ring)
@@ -137,7 +170,8 @@ class PagedSender:
 
     def send(self, *frames):
         for frame in frames:
-            slot = self._SLOT.pack(self._SEND_REQUEST, len(frame.data)) + frame.data
+            message = self._offload + frame.data
+            slot = self._SLOT.pack(self._SEND_REQUEST, len(message)) + message
             self._ring[: len(slot)] = slot
             self._socket.send(b"")
 

@@ -18,7 +18,7 @@ from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.reserved_numbers import SAMPLED_PRIORITY
 from meshd.core.plan.view import View
-from meshd.features.acceleration import filters, loader
+from meshd.features.acceleration import filters, loader, tcx
 from meshd.features.acceleration.libbpf import Unsupported
 from meshd.features.acceleration.maps import Address, Location, Maps, Underlay
 from meshd.features.acceleration.underlay import vxlan_source_port_range
@@ -29,6 +29,7 @@ from meshd.system.kernel.netlink.netlink import NETLINK_NETFILTER, Netlink
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import make_pair
 from tests.kernel.onehost import MARK, NETWORK, VNI, WAIT_S, end, ip
+from tests.platforms.marker import LINK_TYPES
 from tests.privileges import require_namespaces
 
 VXLAN_PORT, MTU, NIC = 4789, 1430, "nic"
@@ -49,6 +50,16 @@ MODES = {
 }
 """What each host does: 0 is nothing, 2 skips the bridge, 3 also tunnels, and 4 also takes no samples of TCP."""
 
+LOWERS = ("low0", "low1")
+STACKED = {
+    "bridge": "bridge",
+    "vlan": "vlan id 7",
+    "vlan-in-band": "vlan id 7",
+    "backup-bond": "bond mode active-backup",
+    "balancing-bond": "bond mode balance-xor xmit_hash_policy layer3+4",
+}
+"""Wire -> the link type of a NIC that lies on top of LOWERS. Only a bond uses both."""
+
 _NO_SEGMENTATION = ("tso", "off", "tx-udp_tnl-segmentation", "off", "tx-udp_tnl-csum-segmentation", "off")
 _NO_CHECKSUMS = ("rx", "off", "tx", "off")
 
@@ -66,6 +77,15 @@ table inet quiet {{
     chain input {{ type filter hook input priority 0; tcp dport {SILENT_PORT} drop; }}
     chain output {{ type filter hook output priority 0; icmpv6 type mld2-listener-report drop; }}
 }}"""
+
+
+def wires(*wanted):
+    """Return parameters for the fixture ``overlay``, which are skipped if the kernel lacks their link type."""
+    found = []
+    for wire in wanted:
+        kind = STACKED.get(wire, "").partition(" ")[0]
+        found.append(pytest.param(wire, marks=[pytest.mark.guest(kind)] if kind in LINK_TYPES else []))
+    return found
 
 
 def load():
@@ -122,6 +142,7 @@ class Host:
         self.netns, self.id, self.containers = netns, bytes([0xA0 + number]) * 16, containers
         self.address = f"192.0.2.{number}"
         self.maps = None
+        self.nic_link = None  # the descriptor of the NIC's tcx link
 
     def index(self, name):
         return self.netns.call(socket.if_nametoindex, name)
@@ -166,6 +187,7 @@ class Overlay:
     checksum-complete   devices that give each received packet's sum to the kernel
     router, ipv6        a router; a veth pair with IPv6 addresses
     virtio_net, e1000   a guest's emulated NICs
+    one of STACKED      a device on top of veth pairs
     """
 
     def __init__(self, stack, make_netns, wire, *, bridge_netfilter=True):
@@ -281,6 +303,8 @@ class Overlay:
             self._connect_by_router()
         elif self.wire == "checksum-complete":
             self._connect_by_tunnel()
+        elif self.wire in STACKED:
+            self._connect_by_stacked_devices()
         else:
             ip_batch(first, f"link add {NIC} type veth peer name {NIC} netns {second.name}")
         features = {"no-offloads": _NO_CHECKSUMS, "gro": (*_NO_SEGMENTATION, "gro", "on")}.get(self.wire)
@@ -322,6 +346,26 @@ class Overlay:
             )
             for device in ("low", NIC):
                 host.netns.run("ethtool", "-K", device, *_NO_CHECKSUMS, "gro", "off")
+
+    def _connect_by_stacked_devices(self):
+        kind = STACKED[self.wire]
+        lowers = LOWERS if kind.startswith("bond") else LOWERS[:1]
+        for lower in lowers:
+            ip_batch(
+                self.first.netns,
+                f"link add {lower} type veth peer name {lower} netns {self.second.netns.name}",
+            )
+        for host in self.hosts:
+            if kind.startswith("vlan"):
+                commands = [f"link add {NIC} link {lowers[0]} type {kind}"]
+            else:
+                commands = [
+                    f"link add {NIC} type {kind}",
+                    *(f"link set {each} master {NIC}" for each in lowers),
+                ]
+            ip_batch(host.netns, *commands, *(f"link set {each} up" for each in lowers))
+            if self.wire == "vlan-in-band":
+                host.netns.run("ethtool", "-K", lowers[0], "txvlan", "off")
 
     def _take_cards(self):
         """Move the guest's two NICs with this driver into the hosts."""
@@ -391,7 +435,12 @@ class Overlay:
             )
 
     def _attach(self, host):
-        roles = {NIC: "nic", self.vxlan: "vxlan"} | {each.port: "port" for each in host.containers}
+        roles = {self.vxlan: "vxlan"} | {each.port: "port" for each in host.containers}
+        if not tcx.is_supported():
+            roles[NIC] = "nic"
+        elif host.nic_link is None:
+            host.nic_link = host.netns.call(tcx.attach, host.maps.program("nic"), host.index(NIC))
+            self._stack.callback(os.close, host.nic_link)
         with contextlib.closing(host.netns.call(Netlink)) as link:
             for name, role in roles.items():
                 filters.attach(link, host.index(name), host.maps.program(role), VXLAN_PORT)

@@ -5,16 +5,27 @@ that it is meant to test."""
 
 import errno
 import itertools
-import random
 import socket
 import struct
-from contextlib import ExitStack
-from typing import NamedTuple
 
 import pytest
 
 from tests.kernel import handmade
 from tests.kernel.acceleration import crafted
+from tests.kernel.acceleration.comparison import (
+    CLOSED_PORT,
+    DATA,
+    FIRST_SOURCE_PORT,
+    REPEATS,
+    Case,
+    assert_accelerated,
+    compare,
+    compare_cases,
+    compare_received,
+    compare_streams,
+    frames_at,
+    underlay_cases,
+)
 from tests.kernel.acceleration.crafted import (
     ACK,
     ETH_BYTES,
@@ -30,16 +41,13 @@ from tests.kernel.acceleration.crafted import (
 )
 from tests.kernel.acceleration.overlay import (
     FAST,
-    MODES,
     MTU,
     NIC,
     PORT,
     SILENT_PORT,
-    VXLAN_PORT,
-    read_exactly,
 )
 from tests.kernel.iproute2 import ip_batch
-from tests.kernel.onehost import VNI, ip
+from tests.kernel.onehost import ip
 from tests.support.safety import promise
 
 LONG_WIRES = (
@@ -59,81 +67,7 @@ on_all_wires = pytest.mark.parametrize(
     "overlay", [*WIRES, pytest.param("ipv6", marks=pytest.mark.long)], indirect=True
 )
 
-CLOSED_PORT, FIRST_SOURCE_PORT = 7778, 20000
 UDP_SEGMENT = 103
-REPEATS = 4  # a flow's first packet is sampled, and the next may have to follow it through the kernel
-DATA = random.Random(1).randbytes(300_000)
-
-
-def compare(overlay, scenario):
-    """Check that a scenario returns the same in all modes. Return that, and the counts of the mode "on"."""
-    overlay.restart("off")
-    expected = scenario()
-    counts = {}
-    for mode in [*MODES][1:]:
-        overlay.restart(mode)
-        with overlay.counting() as counts[mode]:
-            assert scenario() == expected, mode
-    return expected, counts["on"]
-
-
-def assert_accelerated(overlay, counted):
-    assert all(
-        counted[path] for path in (("encapsulated", "decapsulated") if overlay.tunnels else ("redirected",))
-    ), counted
-
-
-class Case(NamedTuple):
-    frames: list[Frame]
-    fast: bool  # the frames may skip the bridge
-    delivered: bool | None  # a UDP socket receives them; None if that depends on the kernel or the wire
-    same_frames: bool = True  # even a packet capture in the container sees no difference
-
-
-def frames_at(tap):
-    """Return a tap's new frames, without multicast and those of ``Overlay.settle``.
-
-    br_netfilter gives IPv6 fragments a random id, which is blanked."""
-    frames = [
-        each for each in tap.received() if not each[0] & 1 and each[34:40] != struct.pack(">HHH", 53, 53, 8)
-    ]
-    return [
-        crafted.patch(each, 58, bytes(4)) if each[12:14] + each[20:21] == b"\x86\xdd," else each
-        for each in frames
-    ]
-
-
-def compare_cases(overlay, sender, receiver, version, cases, host, fast_paths):
-    """Send each case's frames in all modes. Return the frames and the datagrams that arrive, by case.
-
-    ``fast_paths`` are the counters of ``host`` that exactly the fast cases must raise in the last mode."""
-    fast = set()
-
-    def scenario():
-        seen = {}
-        fast.clear()
-        with Tap(receiver.netns, "eth0") as tap, receiver.socket(version, port=PORT) as listener:
-            for name, case in cases.items():
-                with overlay.counting(host) as counted:
-                    for _ in range(REPEATS):
-                        sender.send(*case.frames)
-                        overlay.settle(receiver)
-                frames = frames_at(tap)
-                seen[name] = (frames if case.same_frames else [], crafted.waiting(listener))
-                if case.delivered is False:
-                    with promise("a forged or invalid packet is dropped"):
-                        assert not seen[name][1], name
-                if any(counted[path] for path in fast_paths):
-                    fast.add(name)
-        return seen
-
-    seen, _ = compare(overlay, scenario)
-    assert fast == {name for name, case in cases.items() if case.fast}
-    decided = {name: case.delivered for name, case in cases.items() if case.delivered is not None}
-    assert {name: len(seen[name][1]) for name in decided} == {
-        name: REPEATS * yes for name, yes in decided.items()
-    }
-    return seen
 
 
 def container_cases(overlay, receiver, version):
@@ -153,9 +87,6 @@ def container_cases(overlay, receiver, version):
 
     def whole(size=100):
         return udp(size, offloaded=False)
-
-    def tagged(frame):
-        return Frame(frame.data[:12] + struct.pack(">HH", handmade.VLAN, 5) + frame.data[12:])
 
     fast = {f"UDP of {size}": Case([udp(size)], True, True) for size in (0, 1, 17, 69, 512, largest)}
     fast |= {f"TCP of {size}": Case([tcp(size)], True, False) for size in (0, 1, largest - 12)}
@@ -192,7 +123,7 @@ def container_cases(overlay, receiver, version):
         "a wrong IP version": Case([whole().patched(ETH_BYTES, b"\x55")], False, False),
         "fragments": Case(crafted.fragments(whole(2000), 1200), False, True),
         "fragments in reverse": Case(crafted.fragments(whole(2000), 1200)[::-1], False, True),
-        "a VLAN tag": Case([tagged(whole())], False, False),
+        "a VLAN tag": Case([crafted.tagged(whole(), 5)], False, False),
         "a DHCP server's port": Case([udp(source=dhcp)], False, False),
         "an unknown source address": Case([udp(ips=(unknown, ips[1]))], False, False),
         "another container's address": Case([udp(ips=(other.ip[version], ips[1]))], False, False),
@@ -217,26 +148,10 @@ def container_cases(overlay, receiver, version):
         padded = tuple(address + bytes(12) for address in ips)
         slow["a wrong header checksum"] = Case([whole().patched(ETH_BYTES + 10, b"??")], False, False)
         slow["IPv6 with the bytes of IPv4 addresses"] = Case([udp(ips=padded)], False, False)
-        slow["IP options"] = Case([with_options(whole())], False, True)
+        slow["IP options"] = Case([crafted.with_options(whole())], False, True)
     else:
-        slow["an extension header"] = Case([with_options(whole())], False, True)
+        slow["an extension header"] = Case([crafted.with_options(whole())], False, True)
     return fast | slow
-
-
-def with_options(frame):
-    """Add IPv4 options or IPv6 destination options that only pad."""
-    data = frame.data
-    if data[ETH_BYTES] >> 4 == 6:
-        head = crafted.patch(data[:54], 18, struct.pack(">HB", len(data) - 54 + 8, 60))
-        return Frame(head + bytes([UDP, 0, 1, 4, 0, 0, 0, 0]) + data[54:])
-    header = (
-        struct.pack(">BBH", 0x46, 0, len(data) - ETH_BYTES + 4)
-        + data[18:24]
-        + bytes(2)
-        + data[26:34]
-        + b"\1" * 4
-    )
-    return Frame(data[:ETH_BYTES] + crafted.patch(header, 10, crafted.checksum(header)) + data[34:])
 
 
 @pytest.mark.parametrize("to", ["server", "neighbour"])
@@ -246,128 +161,23 @@ def test_frames_from_a_container(overlay, version, to):
     with Tap(overlay.client.netns, "eth0") as sender:
         cases = container_cases(overlay, receiver, version)
         seen = compare_cases(overlay, sender, receiver, version, cases, overlay.first, FAST)
-    assert len(seen["TCP of 1"][0]) == REPEATS
+    assert len(seen["TCP of 1"].frames) == REPEATS
     with promise("a forged or invalid packet is dropped"):
-        assert not seen["another container's MAC and address"][0]
-        assert not seen["forged SYNs"][0]
-
-
-def underlay_cases(overlay, version):
-    """Return the VXLAN packets that the second host might receive, with the client's datagrams in them."""
-    client, server, ports = overlay.client, overlay.server, itertools.count(FIRST_SOURCE_PORT)
-    next_hop = overlay.router.json("ip", "-j", "link", "show", "to1")[0]["address"] if overlay.router else ""
-    macs = (overlay.first.mac(NIC), bytes.fromhex(next_hop.replace(":", "")) or overlay.second.mac(NIC))
-    vteps = (ip(overlay.first.address), ip(overlay.second.address))
-
-    def inner(size=100, source=client):
-        ends, datagram = (
-            (source.ip[version], server.ip[version]),
-            handmade.udp(next(ports), PORT, DATA[:size]),
-        )
-        return crafted.build((source.mac, server.mac), ends, UDP, datagram, offloaded=False)
-
-    def syn():
-        ends, segment = (
-            (client.ip[version], server.ip[version]),
-            crafted.tcp(next(ports), SILENT_PORT, b"", flags=SYN),
-        )
-        return crafted.build((client.mac, server.mac), ends, TCP, segment, offloaded=False)
-
-    def wrapped(frame=None, *, vni=VNI, header=None, vteps=vteps, macs=macs, port=VXLAN_PORT):
-        payload = handmade.vxlan(vni, (frame or inner()).data)
-        payload = crafted.patch(payload, 0, header) if header else payload
-        return crafted.build(macs, vteps, UDP, handmade.udp(50000, port, payload), offloaded=False)
-
-    def marked(outer_class, inner_class):
-        return crafted.with_traffic_class(
-            wrapped(crafted.with_traffic_class(inner(), inner_class)), outer_class
-        )
-
-    inner_at, intact = 50 + ETH_BYTES, wrapped()
-    return {
-        "a plain packet": Case([wrapped()], True, True),
-        "a short packet": Case([wrapped(inner(1))], True, True),
-        "a SYN": Case([wrapped(syn())], True, False),
-        "a SYN with another VNI": Case([wrapped(syn(), vni=VNI + 1)], False, False),
-        "a stranger's SYN": Case([wrapped(syn(), vteps=(ip("192.0.2.99"), vteps[1]))], False, False),
-        "ECN in both headers": Case([marked(2, 2)], True, True),
-        # Without acceleration the host drops the damaged packet, and with it the container's kernel does.
-        "a damaged payload": Case(
-            [intact, intact.patched(inner_at + 100, b"??")], True, True, same_frames=False
-        ),
-        "a congestion mark": Case([marked(3, 2)], False, True),
-        "a congestion mark without ECN": Case([marked(3, 0)], False, False),
-        "a changed ECN codepoint": Case([marked(1, 2)], False, True),
-        "no tunnel checksum": Case([wrapped().patched(40, bytes(2))], False, True),
-        "a wrong tunnel checksum": Case([wrapped().patched(40, b"??")], False, None),
-        "a damaged inner header": Case([wrapped().patched(inner_at + 1, b"\x40")], False, None),
-        "no inner checksum": Case(
-            [wrapped(inner().patched(ETH_BYTES + IP_BYTES[version] + 6, bytes(2)))], False, version == 4
-        ),
-        "a wrong outer header checksum": Case([wrapped().patched(24, b"??")], False, False),
-        "outer fragments": Case(crafted.fragments(wrapped(inner(1000)), 512), False, True),
-        "outer options": Case([with_options(wrapped())], False, True),
-        "padding": Case(
-            [Frame(wrapped().data + bytes(4))], bool(overlay.router), True
-        ),  # a router removes it
-        "another VNI": Case([wrapped(vni=VNI + 1)], False, False),
-        "another UDP port": Case([wrapped(port=VXLAN_PORT + 5)], False, False),
-        "no VNI flag": Case([wrapped(header=bytes(4))], False, False),
-        "reserved flags": Case([wrapped(header=b"\x88\0\0\1")], False, False),
-        "a stranger's address": Case([wrapped(vteps=(ip("192.0.2.99"), vteps[1]))], False, False),
-        "another host's address": Case([wrapped(vteps=(vteps[0], ip("192.0.2.98")))], False, False),
-        "another host's MAC": Case([wrapped(macs=(macs[0], b"\2nobod"))], False, False),
-        "the receiver as the source": Case([wrapped(inner(source=server))], False, False),
-    }
+        assert not seen["another container's MAC and address"].frames
+        assert not seen["forged SYNs"].frames
 
 
 @on_ipv4_wires
 def test_packets_from_the_underlay(overlay, version):
     with Tap(overlay.first.netns, NIC) as sender:
         cases = underlay_cases(overlay, version)
-        seen = compare_cases(
-            overlay, sender, overlay.server, version, cases, overlay.second, ["decapsulated"]
-        )
-    assert seen["a damaged payload"][1] == [DATA[:100]] * REPEATS
-
-
-@pytest.mark.parametrize("overlay", ["offloads"], indirect=True)
-def test_packets_whose_headers_are_outside_the_linear_part(overlay, version):
-    with ExitStack() as stack:
-        sender = crafted.PagedSender(stack, overlay.first.netns, NIC)
-        cases = underlay_cases(overlay, version)
-        compare_cases(overlay, sender, overlay.server, version, cases, overlay.second, ["decapsulated"])
+        seen = compare_received(overlay, sender, version, cases)
+    assert seen["a damaged payload"].datagrams == [DATA[:100]] * REPEATS
 
 
 @on_all_wires
 def test_tcp_streams(overlay, version):
-    sizes = (1, 1, 64, 64, 1300, 5000, 64, len(DATA), 64, 64, 64)
-
-    def scenario():
-        with overlay.connection(version, socket.SOCK_STREAM) as (client, server):
-            received = []
-            for size, (one, other) in itertools.product(sizes, ((client, server), (server, client))):
-                one.sendall(DATA[:size])
-                received.append(read_exactly(other, size) == DATA[:size])
-            client.shutdown(socket.SHUT_WR)
-            return received, server.recv(1), damaged_segments(overlay)
-
-    before = damaged_segments(overlay)
-    seen, counted = compare(overlay, scenario)
-    assert seen == ([True] * 2 * len(sizes), b"", before)
-    assert_accelerated(overlay, counted)
-    assert counted["redirected"], "no large segments were sent"
-    assert not counted["tracked"]
-
-
-def damaged_segments(overlay):
-    """Return the containers' counts of TCP checksum errors, which retransmissions would hide."""
-    counts = []
-    for each in (overlay.client, overlay.server):
-        with each.netns.call(open, "/proc/thread-self/net/snmp") as file:
-            names, numbers = (line.split() for line in file if line.startswith("Tcp:"))
-        counts.append(numbers[names.index("InCsumErrors")])
-    return counts
+    compare_streams(overlay, version)
 
 
 @on_all_wires
