@@ -42,6 +42,8 @@ def compare(overlay, scenario):
     counts = {}
     for mode in [*MODES][1:]:
         overlay.restart(mode)
+        for host in overlay.hosts:
+            host.maps.record_young(mode == "on")  # the earlier modes cover sampled handshakes
         with overlay.counting() as counts[mode]:
             assert scenario() == expected, mode
     return expected, counts["on"]

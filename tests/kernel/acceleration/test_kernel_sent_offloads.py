@@ -5,8 +5,9 @@ import socket
 import pytest
 
 from tests.kernel.acceleration.comparison import DATA, REPEATS
+from tests.kernel.acceleration.crafted import ETH_BYTES
 from tests.kernel.acceleration.driver import Checksum
-from tests.kernel.acceleration.overlay import STACKED, read_exactly, wires
+from tests.kernel.acceleration.overlay import SILENT_PORT, STACKED, open_socket, read_exactly, wires
 
 WIRES = [
     pytest.param("offloads", marks=pytest.mark.ci),
@@ -18,11 +19,9 @@ WIRES = [
 ]
 KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.parametrize("overlay", WIRES, indirect=True),
-    pytest.mark.parametrize("version", [4, 6]),
-]
+pytestmark = pytest.mark.long
+on_all_wires = pytest.mark.parametrize("overlay", WIRES, indirect=True)
+in_both_versions = pytest.mark.parametrize("version", [4, 6])
 
 
 def sent_fields(overlay, driver, mode, version, protocol, size):
@@ -47,6 +46,8 @@ def defined_fields(packet):
     """Return a packet's fields by name, without those that have no meaning in its state."""
     fields = packet._asdict()
     del fields["head"]
+    # On Linux 6.12 the programs leave this 0. No driver can rely on it: see the last test.
+    assert fields.pop("mac_len") in (0, ETH_BYTES)
     if packet.ip_summed != Checksum.PARTIAL:
         del fields["csum_start"], fields["csum_offset"]
     return fields
@@ -54,6 +55,8 @@ def defined_fields(packet):
 
 @pytest.mark.parametrize("protocol", KINDS)
 @pytest.mark.parametrize("size", [101, 1100])
+@on_all_wires
+@in_both_versions
 def test_encapsulated_packets(overlay, driver, version, protocol, size):
     expected, _ = sent_fields(overlay, driver, "off", version, protocol, size)
     found, counted = sent_fields(overlay, driver, "on", version, protocol, size)
@@ -63,6 +66,8 @@ def test_encapsulated_packets(overlay, driver, version, protocol, size):
         assert (found[0]["ip_summed"], found[0]["encapsulation"]) == (Checksum.PARTIAL, 1)
 
 
+@on_all_wires
+@in_both_versions
 def test_segments_that_the_nic_has_to_split(overlay, driver, version):
     expected, _ = sent_fields(overlay, driver, "off", version, "tcp", 4000)
     found, counted = sent_fields(overlay, driver, "on", version, "tcp", 4000)
@@ -73,6 +78,8 @@ def test_segments_that_the_nic_has_to_split(overlay, driver, version):
 
 
 @pytest.mark.parametrize("protocol", KINDS)
+@on_all_wires
+@in_both_versions
 def test_packets_whose_checksum_the_container_has_computed(overlay, driver, version, protocol):
     overlay.client.netns.run("ethtool", "-K", "eth0", "tx", "off")
     try:
@@ -82,3 +89,13 @@ def test_packets_whose_checksum_the_container_has_computed(overlay, driver, vers
         overlay.client.netns.run("ethtool", "-K", "eth0", "tx", "on")
     assert counted["redirected"], "only the VXLAN device can tell the NIC to compute the tunnel's checksum"
     assert found == expected
+
+
+@pytest.mark.parametrize("overlay", ["offloads"], indirect=True)
+def test_the_hosts_own_packets_have_no_mac_len(overlay, driver):
+    with (
+        driver.watching(overlay.first) as packets,
+        open_socket(overlay.first.netns, socket.AF_INET) as sender,
+    ):
+        sender.sendto(DATA[:700], (overlay.second.address, SILENT_PORT))
+    assert packets[0].mac_len == 0
