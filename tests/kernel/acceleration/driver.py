@@ -57,6 +57,10 @@ class Offloads(NamedTuple):
     linear_bytes: int
     head: bytes  # the start of the frame
 
+    @property
+    def is_icmp(self):
+        return self.head[12:14] == b"\x08\0" and self.head[23] == socket.IPPROTO_ICMP
+
 
 _OFFLOADS = struct.Struct(f"={len(Offloads._fields) - 1}i128s")
 
@@ -79,7 +83,8 @@ class Driver:
             sock.bind((device, tc.ETH_P_ALL))
             self._drain()
             yield found
-        found += self._drain()
+        # The ICMP errors about an earlier test's packets can come seconds late.
+        found += [each for each in self._drain() if not each.is_icmp]
 
     @contextlib.contextmanager
     def imitating(self, host):

@@ -254,4 +254,4 @@ def test_leftover_filters_do_nothing_after_their_process_is_killed(overlay):
             client.send(b"?")
             overlay.settle()
             arrived = waiting(server)
-    assert filters.NAME in host.netns.run("tc", "filter", "show", "dev", "nic", "ingress").stdout
+    assert filters.NAME in host.netns.run("tc", "filter", "show", "dev", overlay.vxlan, "ingress").stdout
