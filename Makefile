@@ -32,7 +32,7 @@ REAL_PARTS := $(addprefix test-real-,docker28 runtimes docker26 docker20 docker2
 
 SOAK_TESTS := MESHD_SOAK=1 $(PYTEST)
 SOAK_SIM := tests/sim
-SOAK_PROPERTIES := tests/unit tests/kernel/policy
+SOAK_PROPERTIES := tests/unit tests/kernel/policy tests/kernel/acceleration/test_kernel_proof_generated.py
 SOAK_LABS := tests/lab/faults/test_lab_{healing,crash,faults,monkey,soak_commands}.py tests/lab/networks/test_lab_bridge.py \
 	tests/lab/cluster/test_lab_years.py
 SOAK_HOUR := tests/lab/faults/test_lab_soak.py
@@ -131,7 +131,7 @@ soak: setup-test  ## run the following four parts in one session; takes many hou
 soak-sim: setup-test  ## run the simulations with more hosts and 200 seeds, or with ARGS=--seeds=FIRST-LAST
 	@$(SOAK_TESTS) $(SOAK_SIM) $(ARGS)
 
-soak-properties: setup-test  ## run the unit tests and the policy's kernel tests, with many more examples
+soak-properties: setup-test  ## run the unit tests and the generated kernel tests, with many more examples
 	@$(SOAK_TESTS) $(SOAK_PROPERTIES) $(ARGS)
 
 soak-labs: setup-test  ## run the lab tests of kills, partitions, tampering and concurrent commands at full length

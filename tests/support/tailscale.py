@@ -43,6 +43,13 @@ def addresses(number):
     return f"100.64.0.{number}", f"fd7a:115c:a1e0::{number:x}"
 
 
+def setup_scripts(number):
+    """Yield the shell scripts that add a machine's rules, addresses and routes, one for each IP version."""
+    for family, iptables in enumerate(("iptables-nft", "ip6tables-nft")):
+        ends = f"own={addresses(number)[family]} peer={addresses(PEER)[family]}"
+        yield f"iptables={iptables} version={(4, 6)[family]} {ends}{_RULES}"
+
+
 def connect(lab, router):
     """Put a lab's hosts and one more machine on a tailnet, and return that machine's namespace.
 
@@ -63,8 +70,7 @@ def connect(lab, router):
             host.ns, {"ipv4/conf/all/src_valid_mark": "1", f"ipv6/conf/{DEVICE}/accept_dad": "0"}
         )
         wires.batch(host.ns, [f"link set {DEVICE} up"])
-        for family, iptables in enumerate(("iptables-nft", "ip6tables-nft")):
-            ends = f"own={addresses(host.number)[family]} peer={addresses(PEER)[family]}"
-            done = host.run("sh", "-ec", f"iptables={iptables} version={(4, 6)[family]} {ends}{_RULES}")
+        for script in setup_scripts(host.number):
+            done = host.run("sh", "-ec", script)
             assert done.returncode == 0, done.stderr
     return peer

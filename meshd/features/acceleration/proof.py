@@ -26,7 +26,7 @@ from meshd.system.kernel.host import brnetfilter
 from meshd.system.kernel.netlink import frames, netlink
 
 READ_TRIES = 5  # attempts to read a ruleset that is changing
-PEERS_MAX = 256  # above this number, a rule must accept the peers' whole range of addresses
+PEERS_MAX = 128  # above this number, a rule must accept the peers' whole range of addresses
 
 _ABOUT = "reading other firewalls"
 _IP_FAMILIES = {4: ("ip", "inet"), 6: ("ip6", "inet")}

@@ -9,7 +9,7 @@ where one packet can go. Layouts: linux/netfilter/nf_tables.h.
 
 import errno
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -22,7 +22,7 @@ from meshd.system.kernel.firewall.rulewalk import COMPARISONS, register_offset
 from meshd.system.kernel.netlink import frames, netlink
 
 DUMP_BYTES_MAX = 1 << 20  # of one chain, one set, or the list of chains
-STEPS_MAX = 100_000  # a step takes about a microsecond
+STEPS_MAX = 100_000  # a step takes one or two microseconds
 READ_STEPS = 20  # the cost of reading one rule or element
 NFT_SET_ANONYMOUS, NFT_SET_CONSTANT, NFT_SET_INTERVAL, NFT_SET_CONCAT = 1, 2, 4, 0x80
 NFT_CMP_EQ, NFT_CMP_NEQ, NFT_OBJECT_COUNTER = 0, 1, 1
@@ -98,6 +98,7 @@ class _Walk:
         self._base = base
         self._classes = classes
         self._open = classes.all  # the classes whose owner has no objection yet
+        self._loads: dict[Hashable, dict[Bounds | Verdict, int]] = {}
         self.reasons: dict[str, str] = {}
 
     def object(self, packets: int, reason: str) -> None:
@@ -169,13 +170,20 @@ class _Walk:
             for holds, subset in proof_matches.match_results(part, self._classes):
                 yield from ((each, subset) for each in _given(holds, registers))
         elif part.name in proof_matches.LOADS and "dreg" in part.fields:
-            before = registers.cut(0, register_offset(part.number("dreg")))
-            for value, subset in proof_matches.loaded_values(part, self._classes):
-                yield _append(before, value), subset
-                if value is None:
-                    yield _NEXT, subset
+            yield from self._load(part, registers.cut(0, register_offset(part.number("dreg")))).items()
         else:
             yield from ((each, everything) for each in self._evaluate_on_registers(part, registers))
+
+    def _load(self, part: Expression, before: Bounds) -> dict[Bounds | Verdict, int]:
+        """Evaluate a load that follows the registers ``before``. Most rules repeat the loads of others."""
+        key = (part.name, *part.fields.items(), before)
+        if key not in self._loads:
+            outcomes = self._loads[key] = defaultdict(int)
+            for value, subset in proof_matches.loaded_values(part, self._classes):
+                outcomes[_append(before, value)] |= subset
+                if value is None:
+                    outcomes[_NEXT] |= subset
+        return self._loads[key]
 
     def _evaluate_on_registers(self, part: Expression, registers: Bounds) -> list[Bounds | Verdict]:
         load = partial(registers.cut, register_offset(part.number("sreg")))

@@ -258,12 +258,12 @@ def test_rules_that_keep_changing_are_an_objection(shared_host, monkeypatch):
     assert objected(shared_host) == "blue red"
 
 
-def test_each_of_a_hundred_peers_may_have_its_own_rule(shared_host):
-    peers = [f"198.51.{number}.{number * 7 % 256}" for number in range(100)]
+def test_each_peer_may_have_its_own_rule(shared_host):
+    peers = [f"198.51.{number}.{number * 7 % 256}" for number in range(proof.PEERS_MAX)]
     rules = "; ".join(f"ip saddr {peer} udp dport 4789 accept" for peer in peers)
     load(shared_host, chain("input", f"policy drop; {rules}"))
     assert objected(shared_host, peers) == ""
-    assert objected(shared_host, [*peers, "198.51.0.1"]) == "tunnel"
+    assert objected(shared_host, [*peers[1:], "198.51.0.1"]) == "tunnel"
 
 
 @pytest.mark.parametrize("limit", ["DUMP_BYTES_MAX", "STEPS_MAX"])
