@@ -228,7 +228,7 @@ class FeedSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AccelerationSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[acceleration]"""
 
-    enabled: bool = False
+    enabled: bool | Literal["auto"] = "auto"
 
 
 Level = Literal["debug", "info", "warning", "error"]
@@ -285,6 +285,7 @@ def parse(text: str, source: str) -> Settings:
 
 
 FORMS = {
+    r"\$\.acceleration\.enabled": 'write "auto" in quotes, or true or false without them',
     r"^Expected `bool": "write it without quotes, as true or false",
     r"^Expected `(int|float).*got `str`": "write it without quotes",
     r"^Expected `str.*got `(int|float|bool)`": "write it in quotes",

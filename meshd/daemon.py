@@ -128,6 +128,7 @@ async def _serve(
         nursery.start_soon(_run_gossip_loop, cluster)
         nursery.start_soon(features.hosts.seeds.run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.peers.streams.serve)
+        await features.acceleration.accelerator.recover(passed.stored)
         await _run_tolerating_disk_error(features.hosts.own_record.publish, facts)
         await _run_tolerating_disk_error(startup.end_first_start, cluster)
         await _run_tolerating_disk_error(invitations.bind_old_tokens, cluster)

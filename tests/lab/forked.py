@@ -11,18 +11,19 @@ A forked daemon has the same namespaces, mounts, user and capabilities as any ot
 import json
 import os
 import select
+import signal
 import socket
 import subprocess
 import sys
 import tempfile
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 import meshd
 from meshctl.errors import Failed
-from meshctl.lab import daemon
+from meshctl.lab import acceleration, daemon
 from meshctl.lab.files import LAB_UID
 from meshctl.lab.host import Host
 
@@ -45,6 +46,11 @@ class Child:
         if self.returncode is None and select.select([self._report], [], [], 0)[0]:
             self.wait()
         return self.returncode
+
+    def kill(self):
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
 
     def wait(self, timeout=None):
         if self.returncode is None:
@@ -131,7 +137,12 @@ def programs():
             server = daemons[ord(host_dir.name[-1]) % 2]
             return start_daemon(server, keeper, host_dir, config, log, mounts, manager or daemon.Manager())
 
+        def start_listener(keeper, path, log):
+            with acceleration.listen(path) as listener, log.open("ab") as output:
+                return daemons[0].fork(["listener"], {}, output, output, beside=keeper, sockets=[listener])
+
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr(Host, "meshctl", meshctl)
         patch.setattr(daemon, "start", start)
+        patch.setattr(acceleration, "start_listener", start_listener)
         yield

@@ -70,7 +70,26 @@ def load_meshd():
     if os.environ.get("MESHD_RECORD") == "1":
         sys.path.append(str(Path(__file__).parents[2]))
         importlib.import_module("tests.recorded.recorder").install()
-    return importlib.import_module("meshd.__main__").main
+    main = importlib.import_module("meshd.__main__").main
+
+    def run():
+        if sys.argv == ["listener"]:
+            fork_for_each_connection()
+            sys.argv = ["meshd", "--acceleration-loader"]
+        return main()
+
+    return run
+
+
+def fork_for_each_connection():
+    """Act as meshd-acceleration.socket. Return only in a child, whose standard input is the connection."""
+    with socket.socket(fileno=3) as listener:
+        while True:
+            with listener.accept()[0] as connection:
+                if not os.fork():
+                    os.dup2(connection.fileno(), 0)
+                    return
+            os.wait()
 
 
 def drop_privileges(uid):

@@ -61,5 +61,5 @@ def descriptions(text: str) -> dict[str, str]:
 
 def _type(info: inspect.Type) -> str:
     if isinstance(info, inspect.UnionType):
-        (info,) = [each for each in info.types if not isinstance(each, inspect.NoneType)]
+        return " or ".join(_type(each) for each in info.types if not isinstance(each, inspect.NoneType))
     return code(*info.values) if isinstance(info, inspect.LiteralType) else TYPES[type(info)]

@@ -1,7 +1,9 @@
 """Acceleration in a lab: the setting, and which path packets take."""
 
+import os
 import re
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 from meshctl.client import Client
 from meshctl.lab.host import START_S, wait_for
@@ -24,6 +26,8 @@ def accelerate(host, *, on=True):
 
     def done():
         now = state(host)
+        if now["automatic"] != (on == "auto"):
+            return False
         assert now["problem"] in ("", "starting"), now["problem"]
         return now["active"] if on else not now["enabled"]
 
@@ -88,6 +92,15 @@ def ok(host, *command):
     done = host.run(*command)
     assert done.returncode == 0, done.stderr
     return done.stdout
+
+
+def programs(host):
+    """Return how many descriptors of BPF programs, maps and links a host's daemon has."""
+    found = 0
+    for each in Path(f"/proc/{host.pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            found += "bpf" in os.readlink(each)
+    return found
 
 
 def filters(host, device):

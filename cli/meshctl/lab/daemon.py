@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from io import FileIO
 from pathlib import Path
 
 from meshctl.errors import Failed
@@ -61,8 +62,8 @@ class Manager:
     """The environment and sockets that a service manager passes to the daemon."""
 
     environment: Mapping[str, str] = field(default_factory=dict)
-    # Listening sockets, keyed by systemd's FileDescriptorName.
-    sockets: Mapping[str, socket.socket] = field(default_factory=dict)
+    # Listening sockets and stored descriptors, keyed by systemd's FileDescriptorName.
+    sockets: Mapping[str, socket.socket | FileIO] = field(default_factory=dict)
 
 
 def start(

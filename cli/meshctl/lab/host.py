@@ -12,10 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
-from meshctl import children
 from meshctl.client import Client
 from meshctl.errors import Failed, Unreachable
-from meshctl.lab import daemon, files, wires
+from meshctl.lab import acceleration, daemon, files, wires
 from meshctl.lab.homes import Home, home_of
 from meshctl.setup import operator
 from meshctl.setup.files import toml
@@ -81,6 +80,7 @@ class Host:
         self._daemon = daemon.PidFile(self.dir / "daemon.pid")
         self._loading: subprocess.Popen[bytes] | None = None
         self._loader = daemon.PidFile(self.dir / "loader.pid")
+        self._store = acceleration.DescriptorStore()
 
     @property
     def pid(self) -> int:
@@ -111,9 +111,8 @@ class Host:
             files.end(pid)
         if self._kept is not None:
             self._kept.wait()
-        if self._loading is not None:
-            self._loading.kill()
-            self._loading.wait()
+        self._stop_loader()
+        self._store.clear()
 
     @property
     def keeper(self) -> int:
@@ -195,26 +194,33 @@ class Host:
         config = self.dir / "etc" / "meshd.toml"
         self._log_start = self.log.stat().st_size if self.log.exists() else 0
         with suppress(OSError, ValueError):  # the daemon reports a bad file
-            if tomllib.loads(config.read_text()).get("acceleration") == {"enabled": True}:
+            if tomllib.loads(config.read_text()).get("acceleration") != {"enabled": False}:
                 self.start_loader()
-        self._process = daemon.start(
-            self.keeper, self.dir, config, self.log, mounts=self.lab.mounts, package=package, manager=manager
-        )
+        with self._store.passing(manager or daemon.Manager(), package) as manager:
+            self._process = daemon.start(
+                self.keeper,
+                self.dir,
+                config,
+                self.log,
+                mounts=self.lab.mounts,
+                package=package,
+                manager=manager,
+            )
         self._daemon.write(self._process.pid)
 
     def start_loader(self) -> None:
-        """Run the root helper that loads the programs for acceleration, as systemd would, unless it runs."""
-        if self._loader.read()[1]:
+        """Offer the root helper that loads the programs for acceleration, as systemd would."""
+        path = self.dir / "run" / "acceleration.sock"
+        if self._loader.read()[1] and path.exists():
             return
-        listener = self.dir / "run" / "acceleration.sock"
-        listener.unlink(missing_ok=True)
-        command = self.argv(*children.module_command_line("meshd", "--acceleration-loader"))
-        with self.log.open("ab") as log:
-            self._loading = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
-            )
+        self._stop_loader()
+        self._loading = acceleration.start_listener(self.keeper, path, self.log)
         self._loader.write(self._loading.pid)
-        wait_for(f"the loader on {self.name} listens", START_S, listener.exists)
+
+    def _stop_loader(self) -> None:
+        if self._loading is not None:
+            self._loading.kill()
+            self._loading.wait()
 
     def wait_ready(self) -> None:
         """Wait until the daemon is ready. Raises Failed with the end of its log."""
@@ -269,6 +275,8 @@ class Host:
 
     def kill(self) -> None:
         """Kill the daemon with SIGKILL, if it is running."""
+        if self.alive:
+            self._store.copy_from(self.pid)
         self._signal_daemon_and_wait(signal.SIGKILL)
 
     def stop(self) -> None:

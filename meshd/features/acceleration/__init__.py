@@ -1,5 +1,5 @@
 """Acceleration: tc-BPF programs that carry overlay packets past the bridge and the host's firewall.
 
-plan.py decides which endpoints are accelerated, and datapath.py writes the maps. A root helper (helper.py)
-loads the programs in bpf/. agent/reconcile/bypass.py defines when an endpoint must leave the maps.
+plan.py decides which endpoints are accelerated, and datapath.py writes the maps. approver.py follows the
+proof about other firewalls (proof.py). session.py gets the programs in bpf/ from a root helper (helper.py).
 """

@@ -1,16 +1,30 @@
-"""Connects acceleration to the daemon. While the setting is off, the rest of the package is not imported."""
+"""Connects acceleration to the daemon. Most of the package is imported only once an endpoint can gain."""
 
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
+import structlog
 import trio
 
-from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrackRules
-from meshd.features.acceleration.status import MARKER, AccelerationShape
+from meshd.core.state.store import Change
+from meshd.errors import MeshdError
+from meshd.features.acceleration.context import AccelerationContext
+from meshd.features.acceleration.status import (
+    AUTO_MARKER,
+    MARKER,
+    NO_GAIN,
+    STARTING,
+    STORED_YOUNG,
+    AccelerationShape,
+)
 from meshd.features.base import Feature, Metric
 from meshd.features.hosts.reload import Reloaded
 from meshd.features.monitor.prober import DataPathProber
+from meshd.features.policy.enforce.connections import Connections
+from meshd.features.policy.nftables.tables import PolicyTables
+from meshd.model import Endpoint, Kind
+from meshd.system.agent import notify, reports
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.http.exchange import NDJSON, Response
@@ -20,66 +34,145 @@ from meshd.system.process.ondemand import on_demand
 if TYPE_CHECKING:
     from meshd.features.acceleration.session import Session
 
+log = structlog.get_logger("meshd.acceleration")
+
+Mode = Literal["off", "auto", "forced"]
+# Without a record of the open connections, conntrack could not take them over when a stateful rule arrives.
+UNTRACKED = '"auto" needs firewall.tracking = "all"'
+
 
 class AccelerationSwitch:
     """Starts and stops acceleration as the setting changes."""
 
-    def __init__(self, cluster: Cluster, prober: DataPathProber) -> None:
-        self._cluster = cluster
+    def __init__(self, ctx: AccelerationContext, prober: DataPathProber) -> None:
+        self._ctx = ctx
+        self._cluster = ctx.cluster
         self._prober = prober
-        self.rules = SampleNotrackRules()
-        self.closing = ConnectionCloseRules()
         self._session: Session | None = None
+        self._waiting = STARTING  # why "auto" has no session
         self._reloaded = trio.Event()
+        self._wake = trio.Event()
         self._captures = 0
         prober.listeners.append(self._schedule_tunnel_check)
 
     @property
-    def enabled(self) -> bool:
-        """Whether the setting is on."""
-        return self._cluster.settings.acceleration.enabled
+    def mode(self) -> Mode:
+        """What the settings ask for."""
+        settings = self._cluster.settings
+        if settings.acceleration.enabled == "auto":
+            return "auto" if settings.firewall.tracking == "all" else "off"
+        return "forced" if settings.acceleration.enabled else "off"
+
+    async def recover(self, stored: Mapping[str, int]) -> None:
+        """Tell the policy's rules of the connections that only a crashed daemon's programs knew."""
+        if STORED_YOUNG in stored:
+            await self._recover_young(stored[STORED_YOUNG])
+            notify.discard_descriptor(STORED_YOUNG)
+
+    @on_demand
+    async def _recover_young(self, descriptor: int) -> None:
+        from meshd.features.acceleration import young
+
+        reconciler = self._cluster.reconciler
+        tracker = young.Tracker(reconciler.tables_of(self._ctx.policy), self._ctx.connections)
+        try:
+            await reconciler.in_kernel_thread(young.recover, descriptor, tracker)
+        except MeshdError as error:
+            log.warning(
+                "an isolation may reset the connections opened just before the crash", error=error.what
+            )
 
     async def run(self) -> None:
-        """Follow the setting until cancelled."""
-        marker = Path(self._cluster.settings.host.run_dir, MARKER)
+        """Follow the settings until cancelled."""
         while True:
-            if not self.enabled and marker.exists():  # noqa: ASYNC240 - it is on tmpfs
-                await self._remove_leftovers(marker)
-            await self._wait_for_setting(enabled=True)
-            await self._run_session()
+            mode = self.mode
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._run_mode, mode)
+                while self.mode == mode:
+                    self._reloaded = trio.Event()
+                    await self._reloaded.wait()
+                nursery.cancel_scope.cancel()
+            self._session = None
+            self._waiting = STARTING
+
+    def _marker(self, name: str) -> Path:
+        return Path(self._cluster.settings.host.run_dir, name)
+
+    async def _run_mode(self, mode: Mode) -> None:
+        async with trio.open_nursery() as nursery:
+            if mode != "forced" and self._marker(MARKER).exists():
+                await self._end_forced_mode(nursery)
+            if mode == "off" and self._marker(AUTO_MARKER).exists():
+                await self._end_automatic_mode()
+            if mode == "auto":
+                await self._wait_for_use()
+            if mode != "off":
+                await self._run_session(automatic=mode == "auto")
 
     @on_demand
-    async def _remove_leftovers(self, marker: Path) -> None:
+    async def _end_forced_mode(self, nursery: trio.Nursery) -> None:
         from meshd.features.acceleration import leftovers
 
-        cluster = self._cluster
-        await leftovers.remove_filters_and_table(cluster.reconciler, self.rules, cluster.settings.vxlan.port)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(leftovers.keep_rules_until_detached, cluster, self.closing, marker)
-            await self._wait_for_setting(enabled=True)
-            nursery.cancel_scope.cancel()
+        await leftovers.remove_filters_and_table(self._ctx)
+        nursery.start_soon(
+            leftovers.keep_rules_until_detached, self._cluster, self._ctx.closing, self._marker(MARKER)
+        )
 
     @on_demand
-    async def _run_session(self) -> None:
+    async def _end_automatic_mode(self) -> None:
+        from meshd.features.acceleration import leftovers
+
+        await leftovers.remove_filters_and_table(self._ctx, keep_qdiscs=True)
+        self._marker(AUTO_MARKER).unlink(missing_ok=True)
+
+    async def _wait_for_use(self) -> None:
+        """Wait until an endpoint can gain, on a host that has all that "auto" needs."""
+        while True:
+            self._wake = trio.Event()
+            self._waiting = (
+                await self._missing_requirement() if self._ctx.networks_that_can_gain() else NO_GAIN
+            )
+            if not self._waiting:
+                self._waiting = STARTING
+                return
+            if self._marker(AUTO_MARKER).exists():
+                await self._end_automatic_mode()
+            await self._wake.wait()
+
+    @on_demand
+    async def _missing_requirement(self) -> str:
+        from meshd.features.acceleration import loader
+
+        return await self._cluster.reconciler.in_kernel_thread(loader.why_not_automatic)
+
+    @on_demand
+    async def _run_session(self, *, automatic: bool) -> None:
         from meshd.features.acceleration.session import Session
 
-        async with trio.open_nursery() as nursery:
-            self._session = Session(self._cluster, self.rules, self.closing, self._why_not_encapsulate)
-            nursery.start_soon(self._session.run)
-            await self._wait_for_setting(enabled=False)
-            nursery.cancel_scope.cancel()
-        self._session = None
-
-    async def _wait_for_setting(self, *, enabled: bool) -> None:
-        while self.enabled != enabled:
-            self._reloaded = trio.Event()
-            await self._reloaded.wait()
+        self._session = Session(self._ctx, self._why_not_encapsulate, automatic=automatic)
+        await self._session.run()
 
     def on_settings_reload(self, _: Reloaded) -> None:
         """Apply the setting, and try again if acceleration has failed."""
         self._reloaded.set()
+        self._wake.set()
         if self._session is not None:
             self._session.retry()
+
+    def on_endpoint(self, change: Change) -> None:
+        """Start at once for a network's first local endpoint, which is about to open its connections."""
+        endpoint = change.body
+        if not isinstance(endpoint, Endpoint) or endpoint.host != self._cluster.me:
+            return
+        if self._session is not None:
+            self._session.notice_endpoint(endpoint.network)
+        elif self._waiting == NO_GAIN and self._ctx.can_gain(change.key.id):
+            self._wake.set()
+
+    def on_addresses(self, _: object) -> None:
+        """Extend the proof to a new host or subnet."""
+        if self._session is not None:
+            self._session.approver.notice_records()
 
     def _why_not_encapsulate(self) -> str:
         if self._captures:
@@ -111,12 +204,38 @@ class AccelerationSwitch:
         """Follow the changes that come with no event, and update the alarms."""
         if self._session is not None:
             await self._session.review()
+        elif self._waiting == NO_GAIN:
+            self._wake.set()
+
+    def has_young_connections(self) -> bool:
+        """Return whether the programs have recorded connections that the policy's rules do not know."""
+        datapath = self._session and self._session.datapath
+        return bool(datapath and not datapath.young.is_empty())
+
+    async def move_lasting_connections(self) -> None:
+        """Hand those that have lasted to the rules."""
+        if self._session and (datapath := self._session.datapath) and not datapath.young.is_empty():
+            await self._cluster.reconciler.in_kernel_thread(datapath.young.move_lasting)
+
+    def young_connections(self) -> Mapping[str, Mapping[bytes, float]]:
+        """Return those connections, open or just ended, as the rules' sets would have them. Blocks."""
+        session = self._session
+        datapath = session and session.datapath
+        return datapath.young.read_with_ended() if datapath else {}
 
     def status(self) -> AccelerationShape:
         """Describe the state of acceleration."""
         if self._session is not None:
             return self._session.status()
-        return AccelerationShape(self.enabled, problem="starting" if self.enabled else "")
+        if self._cluster.settings.acceleration.enabled == "auto":
+            return AccelerationShape(
+                problem=self._waiting if self.mode == "auto" else UNTRACKED, automatic=True
+            )
+        return (
+            AccelerationShape(enabled=True, problem=STARTING)
+            if self.mode == "forced"
+            else AccelerationShape()
+        )
 
     def counters(self) -> dict[str, int]:
         """Return how many packets have taken each path."""
@@ -149,15 +268,29 @@ class AccelerationFeature(Feature):
     routes = (Route("POST", "/v1/acceleration/capture", _capture, "capture"),)
     metrics = METRICS
 
-    def __init__(self, cluster: Cluster, prober: DataPathProber) -> None:
-        self.accelerator: AccelerationSwitch = AccelerationSwitch(cluster, prober)
+    def __init__(
+        self, cluster: Cluster, prober: DataPathProber, policy: PolicyTables, connections: Connections
+    ) -> None:
+        self._ctx = AccelerationContext(cluster, policy, connections)
+        self.accelerator: AccelerationSwitch = AccelerationSwitch(self._ctx, prober)
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the setting, and report if acceleration is not active."""
         accelerator = self.accelerator
         yield Hooks(
-            on_event={Reloaded: accelerator.on_settings_reload},
+            on_record={
+                Kind.ENDPOINT: accelerator.on_endpoint,
+                Kind.HOST: accelerator.on_addresses,
+                Kind.NETWORK: accelerator.on_addresses,
+            },
+            on_event={
+                Reloaded: accelerator.on_settings_reload,
+                reports.SubnetsChanged: accelerator.on_addresses,
+            },
             tasks=[accelerator.run],
-            jobs=[PeriodicJob(accelerator.review, polls=lambda: accelerator.enabled)],
-            rulesets=[accelerator.rules, accelerator.closing],
+            jobs=[
+                PeriodicJob(accelerator.review, polls=lambda: accelerator.mode == "forced"),
+                PeriodicJob(accelerator.move_lasting_connections, polls=accelerator.has_young_connections),
+            ],
+            rulesets=[self._ctx.rules, self._ctx.closing],
         )

@@ -28,6 +28,7 @@ TCA_BPF_FD, TCA_BPF_NAME = 6, 7
 _INGRESS, _EGRESS = 0xFFFFFFF2, 0xFFFFFFF3
 _INFO = ACCELERATION_PREFERENCE << 16 | socket.htons(tc.ETH_P_ALL)
 _OWNS_QDISC = 1 << 16
+_OWN_PREFERENCES = (BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE)  # those of meshd's other filters
 _GONE = (errno.ENODEV, errno.ENOENT)
 
 
@@ -36,12 +37,17 @@ class Seen(NamedTuple):
 
     attached: bool  # this cluster's filter
     foreign: bool  # another program's filter or ``ingress`` qdisc, which may keep packets from that filter
+    has_qdisc: bool  # one to which filters can be added
 
 
 class _Filter(NamedTuple):
     preference: int
     handle: int
     accelerates: bool  # it is the filter of this or another meshd cluster
+
+    @property
+    def is_foreign(self) -> bool:
+        return not self.accelerates and self.preference not in _OWN_PREFERENCES
 
     def belongs_to(self, cluster: int) -> bool:
         return self.accelerates and self.handle & ~_OWNS_QDISC == cluster
@@ -69,7 +75,7 @@ def attach(link: Netlink, device: int, program: int, cluster: int) -> None:
     )
 
 
-def detach(link: Netlink, device: int, cluster: int) -> None:
+def detach(link: Netlink, device: int, cluster: int, *, keep_qdisc: bool = False) -> None:
     """Delete the cluster's filter from a device, and the qdisc if ``attach`` added it and it is now empty."""
     for each in _read_hook_filters(link, device, _INGRESS):
         if each.belongs_to(cluster):
@@ -77,14 +83,14 @@ def detach(link: Netlink, device: int, cluster: int) -> None:
             failures.raise_first_error(
                 "deleting the tc filter for acceleration", link.transact([deletion]), _GONE
             )
-            if each.handle & _OWNS_QDISC:
+            if each.handle & _OWNS_QDISC and not keep_qdisc:
                 _delete_unused_qdisc(link, device)
 
 
-def detach_all(link: Netlink, cluster: int) -> None:
+def detach_all(link: Netlink, cluster: int, *, keep_qdiscs: bool = False) -> None:
     """Delete the cluster's filters from all devices, including those that an earlier daemon attached."""
     for device in [device for device, parent, _ in tc.qdiscs(link) if parent == tc.TC_H_CLSACT]:
-        detach(link, device, cluster)
+        detach(link, device, cluster, keep_qdisc=keep_qdiscs)
 
 
 def qdiscs_by_device(link: Netlink) -> dict[int, set[str]]:
@@ -99,12 +105,30 @@ def qdiscs_by_device(link: Netlink) -> dict[int, set[str]]:
 def read_ingress_state(link: Netlink, device: int, cluster: int) -> Seen:
     """Return whether a device has the cluster's filter, and whether other programs filter its ingress."""
     found = _read_hook_filters(link, device, _INGRESS)
-    own_preferences = (BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE)
-    foreign = any(not each.accelerates and each.preference not in own_preferences for each in found)
+    qdisc = _ingress_qdisc_kind(link, device)
     return Seen(
-        any(each.belongs_to(cluster) for each in found),
-        foreign or _ingress_qdisc_kind(link, device) == "ingress",
+        attached=any(each.belongs_to(cluster) for each in found),
+        foreign=qdisc == "ingress" or any(each.is_foreign for each in found),
+        has_qdisc=qdisc == "clsact",
     )
+
+
+def has_foreign_egress(link: Netlink, device: int) -> bool:
+    """Return whether other programs filter a device's egress."""
+    return any(each.is_foreign for each in _read_hook_filters(link, device, _EGRESS))
+
+
+def device_with_foreign_addition(kind: int, event: bytes) -> int:
+    """Return the ifindex of the device to which another program has added a filter or qdisc, or else 0."""
+    if kind not in (tc.RTM_NEWTFILTER, tc.RTM_NEWQDISC):
+        return 0
+    _, device, _, _, info = tc.TCMSG.unpack_from(event)
+    if kind == tc.RTM_NEWTFILTER:
+        is_harmless = info >> 16 in (*_OWN_PREFERENCES, ACCELERATION_PREFERENCE)
+    else:
+        qdisc = frames.parse_string(frames.parse_attributes(event, tc.TCMSG.size).get(tc.TCA_KIND))
+        is_harmless = qdisc in ("clsact", "noqueue")
+    return 0 if is_harmless else int(device)
 
 
 def _filter_message_header(device: int, handle: int) -> bytes:

@@ -8,10 +8,10 @@ import trio
 
 from meshd.errors import KernelError
 from meshd.features.acceleration import filters, plan
-from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrackRules
+from meshd.features.acceleration.context import AccelerationContext
+from meshd.features.acceleration.rules import ConnectionCloseRules
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.reconcile import Reconciler
 from meshd.system.kernel.netlink.netlink import Netlink
 
 log = structlog.get_logger("meshd.acceleration")
@@ -19,17 +19,16 @@ log = structlog.get_logger("meshd.acceleration")
 CHECK_S = 30.0
 
 
-async def remove_filters_and_table(
-    reconciler: Reconciler, rules: SampleNotrackRules, vxlan_port: int
-) -> None:
+async def remove_filters_and_table(ctx: AccelerationContext, *, keep_qdiscs: bool = False) -> None:
     """Remove the filters and the table for samples, also those of an earlier daemon. Failures are logged."""
+    reconciler = ctx.cluster.reconciler
 
     def detach() -> None:
         with closing(Netlink()) as link:
-            filters.detach_all(link, vxlan_port)
+            filters.detach_all(link, ctx.cluster.settings.vxlan.port, keep_qdiscs=keep_qdiscs)
 
     try:
-        await reconciler.remove_ruleset(rules)
+        await reconciler.remove_ruleset(ctx.rules)
         await reconciler.in_kernel_thread(detach)
     except (KernelError, OSError) as error:
         log.warning("acceleration is off, but its inert filters or table remain", error=str(error))

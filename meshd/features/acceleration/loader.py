@@ -10,6 +10,7 @@ import os
 import sys
 from pathlib import Path
 
+from meshd.features.acceleration import tcx
 from meshd.features.acceleration.libbpf import Unsupported, load_libbpf
 from meshd.system.kernel.firewall import conntrack
 from meshd.system.kernel.netlink.netlink import NETLINK_NETFILTER, Netlink
@@ -21,6 +22,7 @@ MAPS = ("endpoints", "devices", "settings", "counters", "programs", "young", "en
 STUBS = ("meshd_port", "meshd_vxlan", "meshd_nic")
 
 _LOG_BYTES = 1 << 24  # for the verifier's log, which must fit completely on Linux 6.1
+_NO_BTF = "the kernel has no BTF type information"
 _NEEDS = "acceleration needs Linux 6.1 or later, with CONFIG_DEBUG_INFO_BTF and conntrack"
 
 
@@ -48,10 +50,20 @@ def load() -> dict[str, int]:
         libbpf.bpf_object__close(loaded)
 
 
+def why_not_automatic() -> str:
+    """Return what this host lacks for `enabled = "auto"`, or "". Needs only CAP_NET_ADMIN."""
+    if not (KERNEL_TYPES / "vmlinux").exists():
+        return _NO_BTF
+    try:
+        return "" if tcx.is_supported() else 'the kernel lacks tcx, which "auto" needs and Linux 6.6 has'
+    except Unsupported as error:
+        return error.what
+
+
 def _require_conntrack() -> None:
     """Check that BPF programs can query conntrack, and load its module if necessary."""
     if not (KERNEL_TYPES / "vmlinux").exists():
-        raise Unsupported("the kernel has no BTF type information", _NEEDS)
+        raise Unsupported(_NO_BTF, _NEEDS)
     if _has_conntrack_lookup("nf_conntrack") or _has_conntrack_lookup("vmlinux"):
         return
     with contextlib.suppress(OSError), contextlib.closing(Netlink(NETLINK_NETFILTER)) as link:

@@ -134,9 +134,14 @@ class Maps:
         """Leave all packets to the ordinary path, or end that. Raises KernelError."""
         self._write_settings(paused=on)
 
+    @property
+    def tracks_tcp(self) -> bool:
+        """Whether the programs record or sample TCP connections."""
+        return bool(self._settings.tcp_epoch)
+
     def set_tcp_tracked(self, tracked: bool) -> None:
         """Start or stop the samples of TCP. A start forgets all earlier samples. Raises KernelError."""
-        if tracked != bool(self._settings.tcp_epoch):
+        if tracked != self.tracks_tcp:
             self._write_settings(tcp_epoch=next(self._epochs) if tracked else 0)
 
     def counters(self) -> dict[str, int]:

@@ -1,7 +1,9 @@
-"""Runs acceleration from the moment that the setting is turned on until it is turned off."""
+"""Runs acceleration for as long as the setting keeps one of the values true and "auto"."""
 
+import math
+import socket
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import structlog
@@ -10,41 +12,54 @@ import trio
 from meshd.alarms import Alarm
 from meshd.errors import KernelError, MeshdError
 from meshd.features.acceleration import events, firewalls, leftovers, plan, request
-from meshd.features.acceleration.datapath import STRICT_CONNTRACK, Datapath
+from meshd.features.acceleration.approver import Approver, promptly
+from meshd.features.acceleration.context import AccelerationContext
+from meshd.features.acceleration.datapath import STRICT_CONNTRACK, Datapath, conntrack_is_strict
 from meshd.features.acceleration.maps import Maps
-from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrackRules
-from meshd.features.acceleration.status import INACTIVE, MARKER, AccelerationShape
-from meshd.system.agent.cluster import Cluster
+from meshd.features.acceleration.status import (
+    AUTO_MARKER,
+    INACTIVE,
+    MARKER,
+    NO_GAIN,
+    STARTING,
+    STORED_YOUNG,
+    AccelerationShape,
+)
+from meshd.features.acceleration.young import Tracker
+from meshd.model import NetworkId
+from meshd.system.agent import notify
 from meshd.system.kernel.host import brnetfilter
 
 log = structlog.get_logger("meshd.acceleration")
 
 RETRY_S = (5.0, 3600.0)  # the first and the longest pause between attempts to load the programs
+UNLOAD_S = 60.0  # how long "auto" keeps needless programs, in case a container is only restarting
 TURN_OFF = "containers' packets take the ordinary path; to end this warning, remove [acceleration] from"
+IN_THE_WAY = "another program's firewall rule may apply to the containers' packets"
 
 
 class Session:
-    """Loads the programs and keeps them running.
+    """Loads the programs and keeps them running. If ``automatic``, it does so only while they are of use.
 
     ``objection`` returns a reason why the kernel must encapsulate packets, or "".
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        rules: SampleNotrackRules,
-        closing: ConnectionCloseRules,
-        objection: Callable[[], str],
-    ) -> None:
-        self._cluster = cluster
-        self._rules = rules
-        self._closing = closing
+    def __init__(self, ctx: AccelerationContext, objection: Callable[[], str], *, automatic: bool) -> None:
+        self._ctx = ctx
+        self._cluster = cluster = ctx.cluster
         self._objection = objection
+        self._automatic = automatic
         self._examined: tuple[object, Alarm | None] = (None, None)  # the inputs and result of the last check
-        self._marker = Path(cluster.settings.host.run_dir, MARKER)
-        self._datapath: Datapath | None = None
-        self._failure: MeshdError | None = None  # why the programs are not loaded
+        self._marker = Path(cluster.settings.host.run_dir, AUTO_MARKER if automatic else MARKER)
+        self._failure: MeshdError | None = None  # why loading the programs has failed
+        self._needless = ""  # why "auto" has no use for them
+        self._loaded = trio.CancelScope()  # its deadline unloads them
         self._retry = trio.Event()
+        self._wake = trio.Event()
+        self.datapath: Datapath | None = None
+        self.approver = Approver(cluster, ctx.connections)
+        if automatic and self._marker.exists():  # an earlier daemon has accelerated flows
+            self.approver.untracked = cluster.endpoints.networks_of(cluster.me)
 
     async def run(self) -> None:
         """Accelerate until cancelled. Failures are reported, and then retried at growing intervals."""
@@ -54,19 +69,19 @@ class Session:
             while True:
                 self._retry = trio.Event()
                 try:
+                    await self._wait_until_needed()
                     await self._run_datapath()
-                except MeshdError as error:
-                    self._failure = error
+                except* MeshdError as errors:
+                    self._failure = _first_error(errors)
                 self._update_alarm()
-                with trio.move_on_after(pause_s):
-                    await self._retry.wait()
-                pause_s = min(2 * pause_s, RETRY_S[1])
+                if self._failure is not None:
+                    with trio.move_on_after(pause_s):
+                        await self._retry.wait()
+                    pause_s = min(2 * pause_s, RETRY_S[1])
         finally:
-            if cluster.left.is_set() or not cluster.settings.acceleration.enabled:
+            if cluster.left.is_set():
                 with trio.CancelScope(shield=True):
-                    await leftovers.remove_filters_and_table(
-                        cluster.reconciler, self._rules, cluster.settings.vxlan.port
-                    )
+                    await leftovers.remove_filters_and_table(self._ctx)
             # Only now: until the session ends, status shows its problem, and a review may raise the alarm.
             cluster.alarms.clear(INACTIVE)
             cluster.alarms.clear(firewalls.STATEFUL)
@@ -74,62 +89,131 @@ class Session:
     def retry(self) -> None:
         """Load the programs at once if that has failed, or else check the host again."""
         self._retry.set()
-        if self._datapath is not None:
+        self.notice_records()
+        if self.datapath is not None:
             self._cluster.reconciler.request_full_comparison()
+
+    def notice_records(self) -> None:
+        """Check soon whether the programs are needed, and whether the proof still covers the networks."""
+        self._wake.set()
+        self.approver.notice_records()
+
+    def notice_endpoint(self, network: NetworkId) -> None:
+        """Do the same for a new local endpoint, unless the programs already serve its network."""
+        self._loaded.deadline = math.inf  # the next review decides again
+        if self.datapath is None or not self.approver.has_examined(network):
+            self.notice_records()
+
+    async def _wait_until_needed(self) -> None:
+        while self._automatic:
+            self._wake = trio.Event()
+            if self._ctx.networks_that_can_gain():
+                await self.approver.refresh()
+            self._needless = self._why_needless()
+            if not self._needless:
+                return
+            self._failure = None
+            if self._marker.exists():
+                await leftovers.remove_filters_and_table(self._ctx, keep_qdiscs=True)
+                self._marker.unlink(missing_ok=True)
+            await self._wake.wait()
+
+    def _why_needless(self) -> str:
+        if not (networks := self._ctx.networks_that_can_gain()):
+            return NO_GAIN
+        if networks <= self.approver.objections.keys():
+            return IN_THE_WAY
+        return STRICT_CONNTRACK if conntrack_is_strict() else ""
 
     async def _run_datapath(self) -> None:
         cluster = self._cluster
-        reconciler = self._cluster.reconciler
-        descriptors = await request.programs(Path(cluster.settings.host.run_dir), cluster.source)
-        datapath = Datapath(Maps(descriptors), cluster.settings.vxlan.port)
+        tracker = Tracker(cluster.reconciler.tables_of(self._ctx.policy), self._ctx.connections)
+        maps = Maps(await request.programs(Path(cluster.settings.host.run_dir), cluster.source))
+        datapath = Datapath(maps, cluster.settings.vxlan.port, tracker, automatic=self._automatic)
+        self._loaded = trio.CancelScope()
         try:
-            with events.subscribe_ipsec_policies() as ipsec, events.subscribe_routing_rules() as routing:
-                with suppress(OSError):
-                    self._marker.write_text("")
-                self._rules.set_enabled(wanted=True)
-                self._closing.set_bridges(self._eligible_bridges())
-                await reconciler.settled()
-                if self._rules.error is not None:
-                    raise self._rules.error
-                self._datapath = datapath
-                self._failure = None
-                await self.review_tunnel()
-                await reconciler.in_kernel_thread(
-                    cluster.kernel.packets.set_tracing_listener, datapath.sample_all
-                )
-                await reconciler.set_bypass(datapath)
-                log.info("acceleration is on")
-                while True:
-                    if ipsec in await events.wait_and_drain_events(ipsec, routing):
-                        # Here, because the kernel thread may be busy for a while.
-                        datapath.suspend_encapsulation()
-                        await reconciler.in_kernel_thread(datapath.resume_encapsulation)
-                    else:
-                        cluster.tasks.background(self.review_tunnel)  # so that no IPsec event has to wait
+            with self._loaded, ExitStack() as sockets:
+                ipsec = sockets.enter_context(events.subscribe_ipsec_policies())
+                routing = sockets.enter_context(events.subscribe_routing_rules())
+                traffic_control = sockets.enter_context(events.subscribe_traffic_control())
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._follow_ipsec_policies, datapath, ipsec)
+                    nursery.start_soon(self._follow_routing_rules, routing)
+                    nursery.start_soon(self._follow_traffic_control, datapath, traffic_control)
+                    await self._write_tables()
+                    if self._automatic:
+                        await nursery.start(self.approver.follow, datapath)
+                        # With `enabled = true`, other firewalls decide about each handshake. And without
+                        # the store, a crash would lose the connections' openers.
+                        if notify.store_descriptor(STORED_YOUNG, maps.descriptor("young")):
+                            datapath.record_young_connections()
+                    await self._start(datapath)
         finally:
-            self._datapath = None
+            self.datapath = None
             with trio.CancelScope(shield=True):
                 await self._close(datapath)
+
+    async def _write_tables(self) -> None:
+        with suppress(OSError):
+            self._marker.write_text("")
+        self._ctx.rules.set_enabled(wanted=True)
+        if not self._automatic:  # the proof covers invalid packets too
+            self._ctx.closing.set_bridges(self._eligible_bridges())
+        await self._cluster.reconciler.settled()
+        if self._ctx.rules.error is not None:
+            raise self._ctx.rules.error
+
+    async def _start(self, datapath: Datapath) -> None:
+        cluster = self._cluster
+        self.datapath = datapath
+        self._failure = None
+        await self.review_tunnel()
+        await cluster.reconciler.in_kernel_thread(
+            cluster.kernel.packets.set_tracing_listener, datapath.sample_all
+        )
+        await cluster.reconciler.set_bypass(datapath)
+        log.info("acceleration is on")
+
+    async def _follow_ipsec_policies(self, datapath: Datapath, changes: socket.socket) -> None:
+        while True:
+            await events.receive(changes)
+            with datapath.holding_encapsulation():  # the kernel thread may be busy for a while
+                await self.review_tunnel()
+
+    async def _follow_routing_rules(self, changes: socket.socket) -> None:
+        while True:
+            await events.receive(changes)
+            await self.review_tunnel()
+
+    async def _follow_traffic_control(self, datapath: Datapath, changes: socket.socket) -> None:
+        while True:
+            devices = await events.wait_for_foreign_tc(changes)
+            is_urgent = devices is not None and datapath.attachments.is_any_used(devices)
+            async with promptly(datapath, is_urgent=is_urgent):
+                await self._cluster.reconciler.in_kernel_thread(datapath.review_devices, devices)
 
     async def _close(self, datapath: Datapath) -> None:
         cluster = self._cluster
         reconciler = self._cluster.reconciler
         await reconciler.in_kernel_thread(cluster.kernel.packets.set_tracing_listener, None)
         await reconciler.set_bypass(None)
-        self._rules.set_enabled(wanted=False)
+        self._ctx.rules.set_enabled(wanted=False)
         await reconciler.in_kernel_thread(datapath.close)  # in case it never became the bypass
+        notify.discard_descriptor(STORED_YOUNG)
         with suppress(KernelError):
-            await reconciler.remove_ruleset(self._rules)
+            await reconciler.remove_ruleset(self._ctx.rules)
 
     async def review_tunnel(self) -> None:
         """Decide again whether the programs may encapsulate packets."""
-        if (datapath := self._datapath) is not None:
+        if (datapath := self.datapath) is not None:
             await self._cluster.reconciler.in_kernel_thread(datapath.review_tunnel, self._objection())
 
     def _inactive_reason(self) -> str:
-        if self._datapath is not None:
-            return self._datapath.report.problem
-        return self._failure.what if self._failure else "starting"
+        if self.datapath is None:
+            return self._failure.what if self._failure else self._needless or STARTING
+        if self.approver.objections and not self.approver.approval.spaces:
+            return IN_THE_WAY
+        return self.datapath.report.problem
 
     def _eligible_bridges(self) -> dict[str, tuple[bytes, ...]]:
         endpoints = self._cluster.endpoints
@@ -140,9 +224,13 @@ class Session:
     async def review(self) -> None:
         """Follow the host's networks and firewalls, and update the alarms. Raises KernelError."""
         self._update_alarm()
-        if self._datapath is not None:
-            self._closing.set_bridges(bridges := self._eligible_bridges())
-            await self.review_tunnel()
+        self.notice_records()
+        await self.review_tunnel()
+        if self.datapath is not None and self._automatic:
+            unload_at = min(self._loaded.deadline, trio.current_time() + UNLOAD_S)
+            self._loaded.deadline = unload_at if self._why_needless() else math.inf
+        elif self.datapath is not None:
+            self._ctx.closing.set_bridges(bridges := self._eligible_bridges())
             found = await self._cluster.reconciler.in_kernel_thread(self._firewall_conflict_alarm, bridges)
             self._cluster.alarms.update(firewalls.STATEFUL, None if self._inactive_reason() else found)
 
@@ -164,6 +252,8 @@ class Session:
 
     def _update_alarm(self) -> None:
         """Raise or clear the alarm that acceleration is not active."""
+        if self._automatic:
+            return
         problem = self._inactive_reason()
         failure = self._failure
         alarm = None
@@ -173,20 +263,38 @@ class Session:
         elif problem == STRICT_CONNTRACK:
             remedy = "sysctl -w net.netfilter.nf_conntrack_tcp_loose=1 && meshctl reload"
             alarm = INACTIVE(summary, f"{TURN_OFF} {self._cluster.source} and reload, or run", remedy=remedy)
-        elif problem not in ("", "starting"):
+        elif problem not in ("", STARTING):
             alarm = INACTIVE(summary, f"{TURN_OFF} {self._cluster.source} and run", remedy="meshctl reload")
         self._cluster.alarms.update(INACTIVE, alarm)
 
     def status(self) -> AccelerationShape:
         """Describe the state of acceleration."""
-        if (problem := self._inactive_reason()) or self._datapath is None:
-            return AccelerationShape(enabled=True, problem=problem)
-        tunnel = self._datapath.report.kernel_tunnel
-        reasons = self._datapath.local_reasons()
-        return AccelerationShape(True, True, "", tunnel, reasons.pop("", 0), dict(sorted(reasons.items())))
+        automatic = self._automatic
+        networks = self._cluster.networks
+        objections = {} if self._needless == NO_GAIN else self.approver.objections
+        firewall = dict(
+            sorted((networks[id_].name, why) for id_, why in objections.items() if id_ in networks)
+        )
+        if (problem := self._inactive_reason()) or self.datapath is None:
+            return AccelerationShape(not automatic, problem=problem, automatic=automatic, firewall=firewall)
+        reasons = self.datapath.local_reasons()
+        return AccelerationShape(
+            enabled=True,
+            active=True,
+            kernel_tunnel=self.datapath.report.kernel_tunnel,
+            endpoints=reasons.pop("", 0),
+            excluded=dict(sorted(reasons.items())),
+            automatic=automatic,
+            firewall=firewall,
+        )
 
     def counters(self) -> dict[str, int]:
         """Return how many packets have taken each path since the programs were loaded."""
         with suppress(KernelError):
-            return self._datapath.counters() if self._datapath else {}
+            return self.datapath.counters() if self.datapath else {}
         return {}
+
+
+def _first_error(errors: BaseExceptionGroup[MeshdError]) -> MeshdError:
+    first = errors.exceptions[0]
+    return _first_error(first) if isinstance(first, BaseExceptionGroup) else first

@@ -3,8 +3,14 @@
 import msgspec
 
 from meshd.alarms import AlarmKind
+from meshd.system.http.activation import STORED
 
-MARKER = "accelerated"  # a file in the run directory, which exists while filters or tables may be left
+# Files in the run directory, which exist while filters or tables may be left. "auto" has its own, because
+# 0.2.2314 would pause each bridge port after a rollback to delete its qdisc.
+MARKER, AUTO_MARKER = "accelerated", "accelerated-automatically"
+STORED_YOUNG = f"{STORED}young1"  # the map of young connections; a new layout needs a new name
+STARTING = "starting"
+NO_GAIN = "no endpoint on this host can be accelerated"
 INACTIVE = AlarmKind("acceleration-inactive", check="acceleration")
 
 
@@ -14,6 +20,9 @@ class AccelerationShape(msgspec.Struct, frozen=True):
     If the setting is ``enabled`` but acceleration is not ``active``, ``problem`` says why. ``kernel_tunnel``
     is the reason why packets skip only the bridge and still pass the VXLAN device, or empty. ``endpoints`` is
     the number of this host's accelerated endpoints, and ``excluded`` counts the others by reason.
+
+    ``automatic`` means that the setting is "auto". Then ``enabled`` equals ``active``, and ``firewall`` names
+    the other program's rule that keeps a network on the ordinary path, by the network's name.
     """
 
     enabled: bool = False
@@ -22,3 +31,5 @@ class AccelerationShape(msgspec.Struct, frozen=True):
     kernel_tunnel: str = ""
     endpoints: int = 0
     excluded: dict[str, int] = {}
+    automatic: bool = False
+    firewall: dict[str, str] = {}

@@ -1,7 +1,7 @@
 """Connects the list of flows to the daemon."""
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 import trio
@@ -33,11 +33,18 @@ class FlowsFeature(Feature):
 
     routes = (DeferredHandlers(("/v1/flows",), _load_api_routes),)
 
-    def __init__(self, policy_ctx: PolicyContext, recorder: DeniedFlowRecorder, names: NameDirectory) -> None:
+    def __init__(
+        self,
+        policy_ctx: PolicyContext,
+        recorder: DeniedFlowRecorder,
+        names: NameDirectory,
+        read_young: Callable[[], Mapping[str, Mapping[bytes, float]]],
+    ) -> None:
         self.cluster = policy_ctx.cluster
         self._policy_ctx = policy_ctx
         self._recorder = recorder
         self._names = names
+        self._read_young = read_young  # returns the connections that only acceleration has recorded
         self._one_reader = trio.CapacityLimiter(1)
         # All hosts' ended endpoints with the Unix time of their end, latest first.
         self.ended_endpoints: deque[tuple[Endpoint, float]] = deque(maxlen=ENDED_MAX)
@@ -58,5 +65,12 @@ class FlowsFeature(Feature):
     async def _handlers(self) -> list[Handler]:
         from meshd.features.flows.report import QUERY, answer_flow_query
 
-        answer = partial(answer_flow_query, self._policy_ctx, self._recorder, self._names, self._one_reader)
+        answer = partial(
+            answer_flow_query,
+            self._policy_ctx,
+            self._recorder,
+            self._names,
+            self._read_young,
+            self._one_reader,
+        )
         return [QUERY.make_handler(answer)]

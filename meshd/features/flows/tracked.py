@@ -5,7 +5,7 @@ import errno
 import struct
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from socket import IPPROTO_TCP, IPPROTO_UDP
 from typing import Literal, NamedTuple
 
@@ -30,6 +30,8 @@ HANDSHAKE_S = 0.4  # how long a connection attempt may take before it counts as 
 Outcome = Literal["open", "closed", "unanswered"]
 Counts = dict[Outcome, int]  # unlike a Counter, this costs the garbage collector nothing
 NO_CONNECTIONS: Counts = {"open": 0, "closed": 0, "unanswered": 0}
+ConnectionSets = Mapping[str, Mapping[bytes, float]]
+"""For each of the sets, its keys with the seconds until they expire."""
 _Entry = tuple[bytes, bytes, int, int, int]  # bridge port, peer's address, protocol, own port, peer's port
 
 
@@ -55,10 +57,12 @@ class _DumpLimitError(Exception):
 
 
 class TrackingSetReader:
-    """One reading of an nftables table's sets."""
+    """One reading of an nftables table's sets. ``read_young`` returns the entries that acceleration has."""
 
-    def __init__(self, table: str) -> None:
+    def __init__(self, table: str, read_young: Callable[[], ConnectionSets] = dict) -> None:
         self._table = table
+        self._read_young = read_young
+        self._young: ConnectionSets = {}
         self.found = False  # whether the table exists
         self.cut = False  # whether a set had more than ENTRIES_MAX entries
 
@@ -69,6 +73,7 @@ class TrackingSetReader:
         leaves the network, so that the host may redirect it, and otherwise b"".
         """
         began = time.monotonic()
+        self._young = self._read_young()  # first, because connections move from there to the sets
         attempts = {way: self._read_set_entries(f"brief_{way}") for way in (IN, OUT)}
         half_closed = self._read_set_entries(f"half_{IN}") | self._read_set_entries(f"half_{OUT}")
         outcomes = {
@@ -78,6 +83,7 @@ class TrackingSetReader:
             if waiting:
                 youngest_s = BRIEF_S - max(waiting.values()) + time.monotonic() - began
                 time.sleep(max(0.0, HANDSHAKE_S - youngest_s))
+                self._young = self._read_young()
                 outcomes[way].update(
                     (entry, "unanswered") for entry in self._unanswered_attempts(way, waiting)
                 )
@@ -144,7 +150,9 @@ class TrackingSetReader:
             # The key's field for the protocol has no bytes in the sets of a single protocol.
             field = "1s3x" if name.startswith(("brief", "others")) else "0s"
             layout = struct.Struct(f">{IFNAME_BYTES}s{size}s{field}H2xH2x")
-            for key, left_s in self._dump(f"{name}{version}").items():
+            entries = self._dump(f"{name}{version}")
+            entries.update(self._young.get(f"{name}{version}", {}))
+            for key, left_s in entries.items():
                 device, peer, protocol, own_port, peer_port = layout.unpack(key)
                 found[device, peer, protocol[0] if protocol else implied, own_port, peer_port] = left_s
         return found

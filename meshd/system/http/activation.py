@@ -13,6 +13,7 @@ from meshd.errors import Unavailable
 
 FIRST_FD = 3  # SD_LISTEN_FDS_START
 DNS = "dns"
+STORED = "stored-"  # begins the name of a descriptor that the previous daemon has left with systemd
 _VARIABLES = ("LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES")
 
 
@@ -21,6 +22,7 @@ class PassedSockets:
 
     def __init__(self, sockets: list[tuple[str, socket.socket]]) -> None:
         self._sockets = sockets
+        self.stored: dict[str, int] = {}  # the previous daemon's descriptors, which stay open until ``close``
 
     def take(self, name: str) -> list[socket.socket]:
         """Return the sockets that systemd passed under ``name``, if any. The caller must close them."""
@@ -37,6 +39,8 @@ class PassedSockets:
         for _, sock in self._sockets:
             sock.close()
         self._sockets = []
+        while self.stored:
+            os.close(self.stored.popitem()[1])
         return names
 
 
@@ -55,8 +59,12 @@ def inherit_systemd_sockets(
     try:
         if pid == str(os.getpid()) and count.isdecimal():
             named = (names.split(":") if names else []) + ["unknown"] * int(count)
-            for offset in range(int(count)):
-                found._sockets.append((named[offset], _socket_from_fd(first_fd + offset, named[offset])))
+            for fd, name in enumerate(named[: int(count)], first_fd):
+                if name.startswith(STORED):
+                    os.set_inheritable(fd, False)
+                    found.stored[name] = fd
+                else:
+                    found._sockets.append((name, _socket_from_fd(fd, name)))
         yield found
     finally:
         found.close()

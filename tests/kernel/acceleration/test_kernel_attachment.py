@@ -8,6 +8,7 @@ import socket
 import subprocess
 import time
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -77,10 +78,10 @@ def device(netns, maps):
 def test_detaching_restores_what_a_device_had(device, others, foreign):
     device.tc(*others)
     before = device.state()
-    assert device.inspect() == Seen(attached=False, foreign=foreign)
+    assert device.inspect() == Seen(attached=False, foreign=foreign, has_qdisc=ANY)
     device.attach()
     device.attach()
-    assert device.inspect() == Seen(attached=True, foreign=foreign)
+    assert device.inspect() == Seen(attached=True, foreign=foreign, has_qdisc=ANY)
     assert device.tc("filter show dev dev0 ingress").count(filters.NAME) == 1
     device.detach()
     assert device.state() == before
@@ -116,7 +117,7 @@ def test_the_policy_barrier_shares_the_qdisc(device):
     index = {"dev0": device.index}
     device.attach()
     assert tcfilters.put(device.link, wanted, index) == {}
-    assert device.inspect() == Seen(attached=True, foreign=False)
+    assert device.inspect() == Seen(attached=True, foreign=False, has_qdisc=ANY)
     device.detach()
     assert tcfilters.read(device.link, index) == wanted
 
@@ -124,7 +125,7 @@ def test_the_policy_barrier_shares_the_qdisc(device):
 def test_two_clusters_share_a_device(device):
     device.attach()
     device.attach(OTHER_CLUSTER)
-    assert device.inspect() == Seen(attached=True, foreign=False)
+    assert device.inspect() == Seen(attached=True, foreign=False, has_qdisc=ANY)
     filters.detach_all(device.link, VXLAN_PORT)
     assert not device.inspect().attached
     assert device.inspect(OTHER_CLUSTER).attached
@@ -146,7 +147,7 @@ def test_a_device_that_has_vanished_is_no_error(device):
     ip_batch(device.netns, "link del dev0")
     device.attach()
     device.detach()
-    assert device.inspect() == Seen(attached=False, foreign=False)
+    assert device.inspect() == Seen(attached=False, foreign=False, has_qdisc=ANY)
 
 
 def open_descriptors():

@@ -1,10 +1,10 @@
-"""Two hosts that accelerate packets, with br_netfilter on if the kernel has it."""
+"""Two hosts with `enabled = true`, with br_netfilter on if the kernel has it."""
 
 from contextlib import closing
 
 import pytest
 
-from tests.support.acceleration import accelerate, tracking
+from tests.support.acceleration import accelerate, state, tracking
 from tests.support.lab_services import BR_NETFILTER, set_br_netfilter
 from tests.support.sockets import Server
 
@@ -15,7 +15,7 @@ def hosts(lab2):
     for host in lab2.hosts:
         if not host.alive:
             host.start()
-        if not host.status()["acceleration"]["active"]:
+        if not state(host)["active"] or state(host)["automatic"]:
             accelerate(host)
     return lab2.hosts
 

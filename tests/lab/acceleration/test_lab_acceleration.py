@@ -1,6 +1,5 @@
 """Acceleration between real daemons: the setting, the daemon's life, and the tools."""
 
-import os
 import re
 import signal
 import subprocess
@@ -12,6 +11,10 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, START_S, wait_for
+from meshd.features.acceleration import loader, tcx
+from meshd.features.acceleration.filters import attach as attach_filter
+from meshd.features.acceleration.maps import Maps
+from meshd.system.kernel.netlink.netlink import Netlink
 from tests.support import advice
 from tests.support.acceleration import (
     TRIPS,
@@ -21,12 +24,13 @@ from tests.support.acceleration import (
     is_silent,
     ok,
     packets,
+    programs,
     state,
     talk,
 )
 from tests.support.lab_services import BR_NETFILTER, PROTOCOLS
 from tests.support.safety import promise
-from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, socket_in
+from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, connect, entered, socket_in
 
 pytestmark = pytest.mark.lab
 
@@ -63,6 +67,10 @@ def arrives(sender, receiver, seconds=ANSWER_S):
         return receiver.recv(1) == b"?"
     except TimeoutError:
         return False
+
+
+def qdiscs(host):
+    return ok(host, "tc", "qdisc", "show")
 
 
 def wait_active(host):
@@ -125,8 +133,9 @@ def test_an_isolation_knows_who_opened_the_accelerated_connections(hosts, overla
 def test_connections_survive_a_restart(hosts, web_and_db, stack, end):
     connections = open_all(stack, *web_and_db)
     assert all(is_fast(hosts[1], each) for each in connections)
+    before = qdiscs(hosts[1])
     getattr(hosts[1], end)()
-    assert filters(hosts[1], "eth0"), "the NIC would drop packets while the filter's qdisc is deleted"
+    assert qdiscs(hosts[1]) == before, "a device drops packets while a qdisc is deleted"
     for each in connections:
         talk(each)
     hosts[1].start()
@@ -140,7 +149,7 @@ def test_connections_survive_a_restart(hosts, web_and_db, stack, end):
 def test_a_daemon_that_starts_with_the_setting_off_removes_the_leftovers(hosts, web_and_db):
     one, (web, _) = hosts[0], web_and_db
     one.stop()
-    assert filters(one, "eth0")
+    assert filters(one, web.port)
     one.configure(acceleration={"enabled": False})
     one.start()
     wait_for("the filters are gone", SETTLE_S, lambda: not filters(one, "eth0") + filters(one, web.port))
@@ -155,6 +164,9 @@ def test_leaving_removes_the_qdisc_that_an_earlier_daemon_added(tmp_path, stack,
     host = lab.hosts[1]
     accelerate(host)
     host.stop()
+    if tcx.is_supported():  # 0.2.2314 has used a filter on these kernels too
+        with entered(host.ns), closing(Maps(loader.load())) as maps, closing(Netlink()) as link:
+            attach_filter(link, link.index_of("eth0"), maps.program("nic"), 4789)
     if not loads:
         ok(host, "mount", "-t", "tmpfs", "none", "/sys/kernel/btf")  # only in this host's own /sys
     host.start()
@@ -171,15 +183,9 @@ def test_leaving_removes_the_qdisc_that_an_earlier_daemon_added(tmp_path, stack,
 def test_local_endpoints_are_accelerated_without_more_descriptors(hosts, overlay, web_and_db, attach, stack):
     one, (web, _) = hosts[0], web_and_db
 
-    def descriptors():
-        links = [
-            os.readlink(each) for each in Path(f"/proc/{one.pid}/fdinfo/../fd").glob("*") if each.exists()
-        ]
-        return sum("bpf" in each for each in links)
-
-    before = descriptors()
+    before = programs(one)
     others = [attach(one, overlay) for _ in range(4)]
-    assert 0 < descriptors() == before
+    assert 0 < programs(one) <= before
     assert state(one)["endpoints"] == 5
     stack.enter_context(closing(Server(others[-1].ns, "other")))
     assert all(is_fast(one, each) for each in open_all(stack, web, others[-1]))
@@ -195,7 +201,11 @@ def test_a_reattached_endpoint_and_repaired_devices_are_accelerated_again(hosts,
     ok(one, "tc", "qdisc", "del", "dev", web.port, "clsact")
     ok(one, "nft", "flush", "ruleset")
     one.wait_in_sync()
-    wait_for("the filter returns", SETTLE_S, lambda: filters(one, web.port))
+    wait_for(
+        "the programs return",
+        SETTLE_S,
+        lambda: is_fast(one, stack.enter_context(connect(web.ns, db.v4, 8000))),
+    )
     assert all(is_fast(one, each) for each in open_all(stack, web, db))
 
 
@@ -285,10 +295,11 @@ def test_trace_capture_and_top_see_accelerated_packets(hosts, overlay, web_and_d
         stack.callback(process.kill)
         return process
 
+    before = qdiscs(one)
     for what in ("web", overlay):
         capture = start("capture", what, "udp port 8000")
         assert any("listening on" in line for line in capture.stderr)
-        assert filters(one, "eth0"), "deleting the filter's qdisc would drop the NIC's queued packets"
+        assert qdiscs(one) == before, "deleting a qdisc would drop the NIC's queued packets"
         talk(flow)
         lines = [capture.stdout.readline() for _ in range(2 * TRIPS)]
         assert sum(f"> {db.v4}.8000" in line for line in lines) == TRIPS
@@ -347,12 +358,28 @@ def test_a_kernel_without_btf_falls_back_with_one_line(hosts, web_and_db, stack)
 
 
 @pytest.mark.long
+def test_without_systemd_the_helper_listens_itself(tmp_path, stack):
+    lab = Lab.up(1, tmp_path / "lab")
+    stack.callback(lab.down)
+    (host,) = lab.hosts
+    listener = host.dir / "run" / "acceleration.sock"
+    listener.unlink()
+    helper = stack.enter_context(
+        subprocess.Popen(host.argv("meshd", "--acceleration-loader"), env=host.environment())
+    )
+    stack.callback(helper.terminate)
+    wait_for("the helper listens", START_S, listener.exists)
+    accelerate(host)
+
+
+@pytest.mark.long
 def test_a_daemon_that_runs_as_root_needs_no_helper(tmp_path, stack):
     lab = Lab.up(1, tmp_path / "lab")
     stack.callback(lab.down)
     (host,) = lab.hosts
     host.stop()
     host.configure(acceleration={"enabled": True})
+    (host.dir / "run" / "acceleration.sock").unlink()
     ok(host, "chown", "-R", "root:", "/var/lib/meshd", "/run/meshd", "/etc/meshd")
     daemon = stack.enter_context(subprocess.Popen(host.argv("meshd"), env=host.environment()))
     stack.callback(daemon.terminate)

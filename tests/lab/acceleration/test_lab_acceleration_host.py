@@ -130,12 +130,12 @@ def restart_acceleration(host):
     "command",
     [
         "qdisc add dev {} root tbf rate 10mbit burst 1600 limit 1m",
-        "filter add dev {} ingress u32 match u32 0 0 flowid 1:1",
+        "qdisc replace dev {0} clsact; tc filter add dev {0} ingress u32 match u32 0 0 flowid 1:1",
     ],
 )
 def test_tc_on_the_vxlan_device_excludes_its_network(hosts, web_and_db, command):
     one, (web, db) = hosts[0], web_and_db
-    ok(one, "tc", *command.format(f"mv{web.devices}").split())
+    ok(one, "sh", "-ec", "tc " + command.format(f"mv{web.devices}"))
     one.json("reload")
     wait_for("the exclusion", SETTLE_S, lambda: state(one)["excluded"] == {"tc-filter": 1})
     assert keeps_order(web, db, db.v4)

@@ -47,7 +47,7 @@ def ineffective_sysctl_findings(cluster: Cluster) -> Iterator[Finding]:
         yield from check_half_closed_timeout()
     if any(each.has_elements_in(barrier.SETS) for each in rulesets):
         yield from check_conntrack_settings()
-    if cluster.settings.acceleration.enabled:
+    if cluster.settings.acceleration.enabled is True:
         for name, value in sysctls.non_default_values(CONNTRACK, _TIMEOUTS_S).items():
             yield _ignored_sysctl_finding(
                 CONNTRACK + name, value, "accelerated connections, which bypass conntrack"

@@ -36,6 +36,7 @@ from meshd.system.agent.watchdog import Heartbeat
 from meshd.system.agent.worker import Worker
 from meshd.system.kernel.devices.links import VethPeerSpec
 from meshd.system.kernel.firewall.nfttool import UnusableNftError
+from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink.watch import EventBufferOverrun, KernelEvent
 
@@ -132,6 +133,10 @@ class Reconciler:
     async def read_elements(self, ruleset: Ruleset) -> Elements:
         """Return the nftables set elements that a ruleset's tables have in the kernel. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).held)
+
+    def tables_of(self, ruleset: Ruleset) -> RulesetTables:
+        """Return a ruleset's tables, which only the kernel thread may use."""
+        return self._rulesets.tables(ruleset)
 
     async def learn(self, ruleset: Ruleset, learned: LearnedKeys) -> None:
         """Add keys to a ruleset's large dynamic nftables set, if it exists and has room."""

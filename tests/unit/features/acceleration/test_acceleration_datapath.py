@@ -1,13 +1,14 @@
 """The programs stop when their maps may be wrong, and never encapsulate past an IPsec policy."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan.desired import desired_state_by_network
 from meshd.errors import KernelError
-from meshd.features.acceleration import datapath, filters, ipsec, underlay
+from meshd.features.acceleration import attachments, datapath, filters, ipsec, proof, tcx, underlay
 from meshd.system.agent.reconcile.bypass import WrittenKernelState
 from tests.plan_world import A, blue_on_two_hosts
 
@@ -33,6 +34,12 @@ class Host:
     def set_tcp_tracked(self, tracked):
         pass
 
+    def pause(self, on):
+        pass
+
+    def descriptor(self, name):
+        return -1
+
     def encapsulates(self):
         return bool(self.entries and self.underlay)
 
@@ -47,19 +54,23 @@ class Host:
 
 
 @pytest.fixture
-def rig(monkeypatch):
+def rig(request, monkeypatch):
     """A host, its running data path, and a function that compares."""
     host, world = Host(), blue_on_two_hosts()
     world.hosts[A] = replace(world.hosts[A], nic="eth0")
     monkeypatch.setattr(datapath, "Netlink", lambda: host)
     monkeypatch.setattr(ipsec, "has_policies", lambda: host.has_ipsec)
     monkeypatch.setattr(underlay, "why_nic_unsupported", lambda _: "")
-    monkeypatch.setattr(filters, "read_ingress_state", lambda *_: filters.Seen(attached=False, foreign=False))
+    monkeypatch.setattr(filters, "read_ingress_state", lambda *_: filters.Seen(False, False, True))
+    monkeypatch.setattr(filters, "has_foreign_egress", lambda *_: False)
+    monkeypatch.setattr(tcx, "is_supported", lambda: False)
+    monkeypatch.setattr(tcx, "count_programs", lambda *_: 0)
+    monkeypatch.setattr(datapath, "YoungConnections", Mock())
     monkeypatch.setattr(underlay, "vxlan_source_port_range", lambda *_: (40000, 40009))
     monkeypatch.setattr(filters, "qdiscs_by_device", lambda _: {})
     for name in ("attach", "detach"):
         monkeypatch.setattr(filters, name, lambda *_: None)
-    path = datapath.Datapath(host, 4789)
+    path = datapath.Datapath(host, 4789, None, automatic=(automatic := hasattr(request, "param")))
 
     def compare():
         path.after_comparison(
@@ -67,7 +78,7 @@ def rig(monkeypatch):
         )
 
     compare()
-    assert host.encapsulates()
+    assert host.encapsulates() != automatic
     return host, path, compare
 
 
@@ -85,20 +96,40 @@ def test_an_error_stops_the_programs_and_the_recovery_respects_a_new_ipsec_polic
 def test_a_deleted_filter_is_missing_unless_its_device_is_gone_too(rig, monkeypatch):
     host, path, _ = rig
     devices = {host.index_of("eth0"): SimpleNamespace(name="eth0")}
-    monkeypatch.setattr(datapath.linkdump, "read_device", lambda _link, _name, index: devices.get(index))
+    monkeypatch.setattr(attachments.linkdump, "read_device", lambda _link, _name, index: devices.get(index))
     assert [each.what for each in path.missing()] == ["filter dev eth0 ingress pref 65000 (acceleration)"]
-    monkeypatch.setattr(filters, "read_ingress_state", lambda *_: filters.Seen(attached=True, foreign=False))
+    monkeypatch.setattr(filters, "read_ingress_state", lambda *_: filters.Seen(True, False, True))
     assert path.missing() == []
 
 
 def test_a_hold_outlasts_a_comparison_that_has_not_seen_the_policy(rig):
     host, path, compare = rig
-    path.suspend_encapsulation()
-    assert not host.encapsulates()
-    compare()
-    assert not host.encapsulates()
-    path.resume_encapsulation()
+    with path.holding_encapsulation():
+        assert not host.encapsulates()
+        compare()
+        assert not host.encapsulates()
     assert host.encapsulates()
+
+
+@pytest.mark.parametrize("rig", ["auto"], indirect=True)
+def test_auto_accelerates_only_the_subnets_and_hosts_that_the_proof_covers(rig):
+    host, path, _ = rig
+    view = blue_on_two_hosts().view()
+    ((id_, network),) = view.networks.items()
+    spaces = {(id_, network.subnets)}
+    peers = frozenset(each.vtep for each in view.hosts.values())
+    tunnel = proof.Tunnel("eth0", view.hosts[A].vtep, peers, 4789)
+
+    def after(*approval):
+        path.approve(datapath.Approval(*approval))
+        return any(not each.remote for each in host.entries.values()), host.underlay is not None
+
+    assert after() == (False, False)
+    assert after({(id_, ())}, tunnel._replace(peers=frozenset())) == (False, False)
+    assert after(spaces, tunnel._replace(nic="eth1")) == (True, False)
+    assert after(spaces, tunnel) == (True, True)
+    assert after(spaces, tunnel, "a rule") == (True, False)
+    assert after(set(), tunnel) == (False, True)
 
 
 def test_closing_empties_the_map_at_once(rig):

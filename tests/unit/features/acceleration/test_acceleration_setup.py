@@ -63,7 +63,7 @@ async def test_a_daemon_without_a_helper_says_how_to_start_one(tmp_path_factory,
 @pytest.mark.slow
 @pytest.mark.root
 def test_the_helper_loads_nothing_while_the_setting_is_off(tmp_path):
-    (tmp_path / "meshd.toml").touch()
+    (tmp_path / "meshd.toml").write_text("[acceleration]\nenabled = false\n")
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with ours, theirs:
         command = [sys.executable, "-m", "meshd", "--config", tmp_path / "meshd.toml", helper.OPTION]
@@ -76,4 +76,10 @@ def test_the_helper_loads_nothing_while_the_setting_is_off(tmp_path):
 def test_a_daemon_imports_only_the_features_declaration():
     script = "import sys, meshd.daemon; print(*sorted(m for m in sys.modules if 'meshd.features.acceleration.' in m))"
     names = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout
-    assert {name.rpartition(".")[2] for name in names.split()} <= {"feature", "rules", "status"}
+    assert {name.rpartition(".")[2] for name in names.split()} <= {
+        "feature",
+        "context",
+        "eligible",
+        "rules",
+        "status",
+    }
