@@ -148,21 +148,23 @@ def _bridge_objections(scope: Scope, host: _HostState, reader: RuleReader) -> It
 
 
 def _tunnel_objections(tunnel: Tunnel, host: _HostState, reader: RuleReader) -> Iterator[Mapping[str, str]]:
-    @cache
-    def classes(hook: int, peers: tuple[Bounds, ...]) -> PacketClasses:
+    def classes(base: BaseChain, peers: Iterable[Bounds]) -> PacketClasses:
         nic = host.devices[tunnel.nic]
-        return PacketClasses(proof_packets.tunnelled_packets(nic, tunnel.vtep, peers, tunnel.port, hook), 4)
+        found = proof_packets.tunnelled_packets(
+            nic, tunnel.vtep, peers, tunnel.port, base.hook, base.priority
+        )
+        return PacketClasses(found, 4)
 
     yield {"": host.legacy[4]}
-    together = (proof_packets.covering([*tunnel.peers]) if tunnel.peers else Bounds().cut(0, 4),)
+    together = proof_packets.covering([*tunnel.peers]) if tunnel.peers else Bounds().cut(0, 4)
     for family in _IP_FAMILIES[4]:
         for base in reader.base_chains(family):
-            if not (packets := classes(base.hook, together)).all:
+            if not (packets := classes(base, [together])).all:
                 continue
             found = proof_walk.objections(reader, base, packets)
             if found and 1 < len(tunnel.peers) <= PEERS_MAX:  # rules may accept the peers one by one
-                singly = tuple(map(proof_packets.exactly, tunnel.peers))
-                found = proof_walk.objections(reader, base, classes(base.hook, singly))
+                singly = map(proof_packets.exactly, tunnel.peers)
+                found = proof_walk.objections(reader, base, classes(base, singly))
             yield found
     for base in _device_chains(reader, (tunnel.nic, names.VXLAN)):
         yield proof_walk.objections(reader, base, PacketClasses([Packets("")]))

@@ -18,7 +18,7 @@ from meshd.system.kernel.firewall.rulewalk import HEADER_GAPS
 
 PREROUTING, INPUT, FORWARD, OUTPUT, POSTROUTING = range(5)
 STATES = {"invalid": 1, "established": 2, "related": 4, "new": 8, "untracked": 64}  # as `ct state` loads them
-IFNAMSIZ = 16
+IFNAMSIZ, NF_IP_PRI_CONNTRACK = 16, -200
 
 Subnet = IPv4Network | IPv6Network
 
@@ -145,11 +145,14 @@ def bridged_packets(
 
 
 def tunnelled_packets(
-    nic: Device, vtep: bytes, peers: Iterable[Bounds], port: int, hook: int
+    nic: Device, vtep: bytes, peers: Iterable[Bounds], port: int, hook: int, priority: int
 ) -> Iterator[Packets]:
-    """Yield the classes of VXLAN packets between this host and its peers."""
+    """Yield the classes of VXLAN packets between this host and its peers, as one chain sees them."""
+    states = ["new", "established"]
+    if hook in (PREROUTING, OUTPUT) and priority <= NF_IP_PRI_CONNTRACK:
+        states.append("invalid")  # the state of every packet that conntrack has not seen yet
     own = exactly(vtep)
-    for peer, state in product(peers, ("new", "established")):
+    for peer, state in product(peers, states):
         if hook in (PREROUTING, INPUT):  # a device below the NIC may have set a mark
             header = _ip_header(peer, own, IPPROTO_UDP)
             yield Packets("", header, IPPROTO_UDP, state, port, nic, _NO_DEVICE, None, False, True)

@@ -142,7 +142,8 @@ class Firewalled:
                     packet, (_, _, direction, *_) = tap.recvfrom(2000)
                     if direction == socket.PACKET_HOST and packet[0] >> 4 in FAMILIES:
                         found[container, *_summary(packet, first_port)] += 1
-        return found
+        # DNAT can send VXLAN packets to a container. They have random ports.
+        return Counter({summary: count for summary, count in found.items() if VXLAN_PORT not in summary})
 
     def _witnessed_since(self, before):
         """A NAT rule counts flows, and the number of VXLAN flows depends on chance. So it counts as one."""

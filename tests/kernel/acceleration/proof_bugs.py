@@ -24,7 +24,7 @@ BUGS = {
     ),
     "targets and writes are harmless": Bug("yield _EFFECT, everything", "yield registers, everything"),
     "each named object is a counter": Bug(' and part.number("type") == NFT_OBJECT_COUNTER', ""),
-    "limit keeps no state": Bug('"iprange", "length"', '"iprange", "length", "limit"'),
+    "recent keeps no state": Bug('"iprange", "length"', '"iprange", "length", "recent"'),
     # Sets
     "named sets never change": Bug(
         "if not (flags & NFT_SET_ANONYMOUS and flags & NFT_SET_CONSTANT)", "if False"
@@ -48,6 +48,7 @@ BUGS = {
     # The classes of packets
     "no packet is invalid": Bug("for state in STATES:", 'for state in STATES.keys() - {"invalid"}:'),
     "no packet is untracked": Bug("for state in STATES:", 'for state in STATES.keys() - {"untracked"}:'),
+    "conntrack precedes all chains": Bug("priority <= NF_IP_PRI_CONNTRACK", "False"),
     "there are no ICMP errors": Bug(", IPPROTO_ICMP if len(source.low) == 4 else IPPROTO_ICMPV6)", ")"),
     "frames have no mark": Bug("*devices[hook], None,", "*devices[hook], host_order(0),"),
     "a subnet is its first address": Bug("each.broadcast_address.packed", "each.network_address.packed"),

@@ -86,7 +86,7 @@ def generate(seed):
     """Return the firewall of a seed."""
     rng = random.Random(seed)
     nft, iptables, later = [], {}, []
-    if rng.random() < 0.3:
+    if rng.random() < 0.35:
         version = rng.choice((4, 4, 6))
         iptables["iptables-nft-restore" if version == 4 else "ip6tables-nft-restore"] = _Iptables(
             rng, version
@@ -349,7 +349,8 @@ class _Iptables(_Table):
             self._other,
             lambda: self._device(chain),
         ]
-        tests = " ".join(make() for make in self.rng.sample(makers, conditions))
+        makers += [self._port, self._port, self._state]
+        tests = " ".join(make() for make in dict.fromkeys(self.rng.sample(makers, conditions)))
         if kind == "effect":
             return f"{tests} -m comment --comment {WITNESS} {self._effect()}"
         actions = {
@@ -414,8 +415,9 @@ class _Iptables(_Table):
             "-j MARK --set-mark 7",
             "-m limit --limit 10000/s --limit-burst 1000 -j ACCEPT",
         ]
+        choices.append("-m recent --set")
         choices += {
-            "filter": ["-j DROP"] * 3 + ["-j REJECT", "-m recent --set", "-j NFQUEUE --queue-bypass"],
+            "filter": ["-j DROP"] * 3 + ["-j REJECT", "-j NFQUEUE --queue-bypass"],
             "mangle": ["-j DROP", "-j DSCP --set-dscp 9", "-j CONNMARK --set-mark 3"],
             "raw": ["-j DROP", "-j CT --notrack", "-j CT --zone 4"],
             "nat": ["-j MASQUERADE" if self.hook == "POSTROUTING" else "-j REDIRECT"] * 4,

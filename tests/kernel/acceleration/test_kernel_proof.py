@@ -1,8 +1,10 @@
 """What the proof says about single rules, and how it reads the kernel. No packets are sent here."""
 
 import errno
+import os
 import re
 import shutil
+import subprocess
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 
@@ -32,6 +34,8 @@ def set_br_netfilter(netns, on):
 
 
 def add_devices(netns):
+    if os.environ.get("MESHD_PLATFORM", "")[:1].isdigit():
+        subprocess.run(["modprobe", "br_netfilter"], check=True)
     if not Path("/proc/sys/net/bridge").exists():
         pytest.skip("needs br_netfilter")
     bridges = (f"link add {name} type bridge" for name in BRIDGES)
@@ -122,6 +126,8 @@ RULESETS = {chain("forward", rules): expected for rules, expected in FORWARD_RUL
     chain("forward", "policy drop; goto d; accept", more="chain d {}"): "blue red",
     chain("forward", "drop", family="ip6"): "blue",
     chain("forward", "drop").replace("inet t", "inet meshd_policy"): "",
+    chain("output", "ct state invalid drop"): "",
+    chain("output", "ct state invalid drop").replace("priority 0", "priority raw"): "tunnel",
     chain("prerouting", "notrack"): ALL,
     chain("prerouting", "ct zone set 1"): ALL,
     chain("input", "policy drop"): "tunnel",

@@ -22,7 +22,7 @@ from meshd.system.kernel.netlink import frames, netlink
 
 NFT_MSG_GETCHAIN, NFT_MSG_GETSET = 4, 10
 NFTA_CHAIN_TABLE, NFTA_CHAIN_NAME, NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE = 1, 3, 4, 5, 7
-NFTA_HOOK_HOOKNUM, NFTA_HOOK_DEV, NFTA_HOOK_DEVS = 1, 3, 4
+NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_HOOK_DEV, NFTA_HOOK_DEVS = 1, 2, 3, 4
 NFTA_SET_TABLE, NFTA_SET_NAME, NFTA_SET_FLAGS = 1, 2, 3
 NFTA_RULE_CHAIN, NFTA_RULE_USERDATA = 2, 7
 NFTA_SET_ELEM_FLAGS, NFTA_SET_ELEM_USERDATA, NFTA_SET_ELEM_EXPR, NFTA_SET_ELEM_EXPRESSIONS = 3, 6, 7, 11
@@ -93,6 +93,7 @@ class BaseChain(NamedTuple):
     name: str
     type: str  # filter, nat or route
     hook: int
+    priority: int
     devices: tuple[str, ...]  # for the hooks ingress and egress: the devices' names, or prefixes of them
     policy: int
 
@@ -213,6 +214,7 @@ def foreign_base_chains(link: netlink.Netlink, family: str, limit: int = 0) -> I
             frames.parse_string(attrs[NFTA_CHAIN_NAME]),
             frames.parse_string(attrs.get(NFTA_CHAIN_TYPE)),
             int.from_bytes(hook[NFTA_HOOK_HOOKNUM]),
+            int.from_bytes(hook[NFTA_HOOK_PRIORITY], signed=True),
             tuple(frames.parse_string(each) for each in devices if each),
             int.from_bytes(attrs.get(NFTA_CHAIN_POLICY, b"")),
         )
