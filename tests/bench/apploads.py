@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
-from appnetworks import WAIT_S, Network
+from appnetworks import WAIT_S, Call, Network
 from benchlib import Unix, cpu_us
 
 from meshctl.lab import wires
@@ -48,7 +48,7 @@ http {{
 
 
 def launch(stack: ExitStack, namespace: str, command: list[str], log: Path) -> subprocess.Popen[bytes]:
-    """Start a program in a container's network namespace.
+    """Start a program in a network namespace.
 
     All programs share one core. As batch jobs, they do not preempt each other when a packet arrives, so the
     number of context switches per request does not depend on the network.
@@ -107,7 +107,7 @@ class Load(NamedTuple):
     title: str
     server: type[Nginx | Redis]
     client: str  # a command line, with placeholders for the called address and port
-    keeps_connections: bool = True
+    packets: int = 2  # the fewest that a request needs, in both directions together
 
 
 WRK = "wrk --threads 1 --duration 30m --timeout 20s http://{address}:{port}"
@@ -117,7 +117,7 @@ LOADS = {
         "nginx, short connections",
         Nginx,
         f"{WRK}/small --connections 16 --header 'Connection: close'",
-        keeps_connections=False,
+        packets=7,  # the handshake, the request, the answer with a FIN, a FIN and its ACK
     ),
     "redis": Load("Redis", Redis, "redis-benchmark -q -c 16 -n 50000000 -h {address} -p {port} GET key"),
     "large": Load("nginx, 256 KiB", Nginx, f"{WRK}/large --connections 2"),
@@ -127,17 +127,17 @@ LOADS = {
 class Traffic:
     """One load on one network. The client is paused except during its turns."""
 
-    def __init__(self, stack: ExitStack, network: Network, load: Load) -> None:
+    def __init__(self, stack: ExitStack, network: Network, call: Call, load: Load) -> None:
         self._title = f"{load.title} on {network.name}"
-        for container in (network.client, network.server):
-            wires.set_sysctls(container, TCP_SETTINGS)
-        self.server = load.server(network.folder, network.port)
+        for namespace in (call.client, call.server):
+            wires.set_sysctls(namespace, TCP_SETTINGS)
+        self.server = load.server(network.folder, call.port)
         stack.callback(self.server.control.unlink, missing_ok=True)
-        serving = launch(stack, network.server, self.server.command, network.folder / "server.log")
+        serving = launch(stack, call.server, self.server.command, network.folder / "server.log")
         wait_for(f"the server listens for {self._title}", WAIT_S, self.server.control.exists)
-        command = shlex.split(load.client.format(address=network.address, port=network.port))
+        command = shlex.split(load.client.format(address=call.address, port=call.port))
         self._log = network.folder / "client.log"
-        self._client = launch(stack, network.client, command, self._log)
+        self._client = launch(stack, call.client, command, self._log)
         self._processes = (self._client, serving)
         self._timeouts_before = sum(map(tcp_timeouts, self._processes))
         wait_for(f"a request arrives for {self._title}", WAIT_S, lambda: self.server.requests() > 0, POLL_S)
