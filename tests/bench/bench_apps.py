@@ -147,7 +147,9 @@ class Comparison:
         print_row(title, *(load.title for load in table))
         print_row("---", *["---"] * len(table))
         for network, peer in pairs:
-            cells = (" / ".join(ratio_cell(network, peer, costs) for costs in each) for each in table.values())
+            cells = (
+                " / ".join(ratio_cell(network, peer, costs) for costs in each) for each in table.values()
+            )
             print_row(f"**{network.name}**, against {peer.name}", *cells)
         print_row("Swarm, in us", *(" / ".join(map(self._swarm_time, each)) for each in table.values()))
         print(flush=True)
