@@ -10,7 +10,7 @@ import click
 
 from meshctl.client import Client
 from meshctl.errors import CommandError, NotFound
-from meshctl.namespaces import evidence, lookup
+from meshctl.namespaces import accelerated, evidence, lookup
 from meshctl.namespaces.resolver import DOMAIN, MESHD
 from meshctl.table import escape_unprintable
 
@@ -39,7 +39,9 @@ class Tracer:
         if verdict["ok"] and reply:
             # "sent" is set only if IPv4 pings were answered. Packet loss would be taken for a fault of IPv6.
             if ends.get("ipv6") and reply.get("sent") and not reply.get("lost"):
-                _, _, over_ipv6 = _trace_path(self._client, ends["source"]["id"], ends["ipv6"], 0)
+                _, _, over_ipv6 = _trace_path(
+                    self._client, ends["source"]["id"], ends["ipv6"], 0, only_pings=True
+                )
                 extra_steps += _failure_as_warning("IPv6", over_ipv6, "over IPv6, ")
             if ends.get("dns_name"):
                 name_steps, resolved_ips = self._check_name_resolution(ends, target.rpartition("/")[2])
@@ -195,7 +197,7 @@ class Tracer:
 
 
 def _trace_path(
-    client: Client, source: str, target: str, port: int | None, *, udp: bool = False
+    client: Client, source: str, target: str, port: int | None, *, udp: bool = False, only_pings: bool = False
 ) -> tuple[Json, Json | None, Json]:
     """Trace one path. Return a description of its source and target, the probe results and the verdict.
 
@@ -215,7 +217,9 @@ def _trace_path(
         return ends, None, _trace_outside_client(client, ends, request | {"inside": listeners})
     with evidence.collect_container_evidence(ends, request["port"], udp=udp) as fields:
         verdict = client.post("trace", body=request | fields)[1]
-        return ends, fields.get("reply"), verdict
+    if "reply" in fields and not only_pings:
+        verdict = accelerated.revise_verdict(client, ends, request, fields["reply"], verdict)
+    return ends, fields.get("reply"), verdict
 
 
 def _trace_outside_client(client: Client, ends: Json, request: Json) -> Json:

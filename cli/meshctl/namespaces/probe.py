@@ -161,6 +161,11 @@ def probe_path(source: str, target: str, port: int, mtu: int, *, udp: bool = Fal
     return found
 
 
+def answers_syn(source: str, target: str, port: int) -> bool:
+    """Try one TCP connection, and return whether the target accepts or refuses it promptly."""
+    return _probe_port(source, target, port, TRIES_S[0]) in ("answered", "refused")
+
+
 def count_service_failures(source: str, target: str, port: int) -> dict[str, int]:
     """Connect to a service repeatedly. Return the numbers of attempts (``sent``) and failures (``lost``).
 

@@ -42,4 +42,5 @@ class TraceContext(NamedTuple):
     judge_call: Callable[
         ["ServiceCall", str], Awaitable[PolicyVerdict]
     ]  # by all policies, for a Kubernetes Service
+    accelerates: Callable[[], bool]  # whether acceleration is active on this host
     watched: list[tuple[str, str, int]]  # client, target and port of each trace that waits for a connection

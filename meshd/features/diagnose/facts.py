@@ -56,6 +56,8 @@ class Verdict(msgspec.Struct, frozen=True):
     """The result of a trace or ping.
 
     ``verdict`` is a one-sentence summary. ``rtt_ms`` and ``path_mtu`` are set only for a ping.
+    ``accelerating_hosts`` names the hosts whose acceleration the trace has not ruled out as a cause of
+    failure. meshctl then tests the accelerated path itself.
     """
 
     ok: bool
@@ -64,6 +66,7 @@ class Verdict(msgspec.Struct, frozen=True):
     steps: list[Step]
     rtt_ms: float | None = None
     path_mtu: int | None = None
+    accelerating_hosts: list[str] = []
 
 
 class End(msgspec.Struct, frozen=True):
@@ -247,6 +250,7 @@ class HostEvidence(msgspec.Struct, frozen=True):
     direct: bool = True
     translated: bool = False  # the other host is behind NAT, so this host sends to its router's address
     punched: bool = False  # both hosts are behind NAT, and have opened a direct path between their routers
+    accelerates: bool | None = None  # acceleration is active; None from a host with 0.2.2314
 
 
 class NoAnswerReason(msgspec.Struct, frozen=True):

@@ -120,7 +120,13 @@ class VerdictSummary(NamedTuple):
     prefix: str = ""
 
 
-Finding = Fault | PassedCheck | LastSeenLocation | VerdictSummary | Step
+class AcceleratingHosts(NamedTuple):
+    """The hosts that may accelerate the path's TCP packets while no trace watches them."""
+
+    names: list[str]
+
+
+Finding = Fault | PassedCheck | LastSeenLocation | VerdictSummary | AcceleratingHosts | Step
 
 
 class FaultLocation(NamedTuple):
@@ -164,6 +170,7 @@ def build_verdict(
     best = most_likely_fault(findings)
     summary = VerdictSummary("")
     steps = list[Step]()
+    accelerating = list[str]()
     for finding in findings:
         match finding:
             case Fault() if best is not None:
@@ -177,9 +184,15 @@ def build_verdict(
                 steps.append(Step("last seen", "unknown", finding.detail, finding.host, finding.remedy))
             case VerdictSummary():
                 summary = finding
+            case AcceleratingHosts():
+                accelerating = finding.names
             case Step():
                 steps.append(finding)
     if best is not None:
-        return Verdict(False, summary.prefix + best.detail, best.remedy, steps, rtt_ms, path_mtu)
+        return Verdict(
+            False, summary.prefix + best.detail, best.remedy, steps, rtt_ms, path_mtu, accelerating
+        )
     remedies = [summary.advice, *(step.remedy for step in steps if step.remedy and step.state != "warn")]
-    return Verdict(True, summary.prefix + summary.success, remedies[-1], steps, rtt_ms, path_mtu)
+    return Verdict(
+        True, summary.prefix + summary.success, remedies[-1], steps, rtt_ms, path_mtu, accelerating
+    )

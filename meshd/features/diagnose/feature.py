@@ -103,7 +103,7 @@ class DiagnoseFeature(Feature):
 
         relaying = relay.RELAY.make_handler(partial(relay.answer, self.cluster))
         return [
-            *evidence.path_query_handlers(self.cluster),
+            *evidence.path_query_handlers(self.cluster, self.context.accelerates),
             relaying,
             sites.relay_status_handler(self.cluster),
         ]

@@ -41,6 +41,7 @@ from meshd.features.diagnose.checks.loss_checks import (
 )
 from meshd.features.diagnose.facts import End, PathEvidence, Seen, Step
 from meshd.features.diagnose.faults import (
+    AcceleratingHosts,
     Cause,
     Certainty,
     Fault,
@@ -79,7 +80,17 @@ def check_container_path(path: PathEvidence) -> list[Finding]:
         findings += check_daemons_answer(path)
         if path.reply is None:
             findings += _unexplained_loss_faults(path, findings)
-    return [*findings, *_known_problem_findings(path, findings)]
+    return [*findings, *_known_problem_findings(path, findings), *_accelerating_hosts(path)]
+
+
+def _accelerating_hosts(path: PathEvidence) -> Iterator[Finding]:
+    """Name the hosts that accelerate the path, unless the probes have failed on the ordinary path too."""
+    if path.reply is None or path.reply.lossy or not path.tunnelled or path.wireguard_port:
+        return
+    if path.reply.well or "port_out" in path.seen(path.source, "back_bare").stages:
+        ends = (path.source, path.target)
+        if names := [end.host_name for end in ends if path.of(end).accelerates is not False]:
+            yield AcceleratingHosts(names)
 
 
 def reply_findings(path: PathEvidence, findings: Sequence[Finding]) -> Iterator[Finding]:

@@ -230,11 +230,16 @@ END = Query("path-end", EvidenceRequest, dict[str, Seen])
 EXAMINE = Query("path-examine", EvidenceRequest, Survey)
 
 
-def path_query_handlers(cluster: Cluster) -> list[Handler]:
+def path_query_handlers(cluster: Cluster, accelerates: Callable[[], bool]) -> list[Handler]:
     """Return the handlers of the queries about a path."""
+
+    async def look(request: EvidenceRequest) -> HostEvidence:
+        facts = await collect_host_facts(cluster, validate_request(request))
+        return msgspec.structs.replace(facts, accelerates=accelerates())
+
     return [
         BEGIN.make_handler(lambda request: start_packet_trace(cluster, validate_request(request))),
-        LOOK.make_handler(lambda request: collect_host_facts(cluster, validate_request(request))),
+        LOOK.make_handler(look),
         END.make_handler(lambda request: stop_packet_trace(cluster, validate_request(request))),
         EXAMINE.make_handler(lambda request: survey_host_network(cluster, validate_request(request))),
     ]

@@ -14,6 +14,7 @@ from meshd.features.diagnose.checks.path import check_container_path, no_probe_s
 from meshd.features.diagnose.evidence import sites
 from meshd.features.diagnose.facts import Step
 from meshd.features.diagnose.faults import (
+    AcceleratingHosts,
     Cause,
     Certainty,
     Fault,
@@ -107,6 +108,9 @@ def _probe_result_findings(trace: ResolvedTrace, service: Service, fault: Fault 
         what += "; the cause is unknown: nothing wrong was found with the backends examined"
         remedy = f"on {source.host_name}: meshctl doctor; meshctl diff"
         yield Fault(Cause.REPLY, what, remedy=remedy, certainty=Certainty.SYMPTOM)
+        # The source's host translates the service's address, so only a backend's host can accelerate.
+        hosts = {each.endpoint.host for each in active_backends(trace)} - {bytes.fromhex(source.host)}
+        yield AcceleratingHosts(sorted(map(trace.cluster.host_name, hosts)))
     elif fault.certainty is Certainty.UNASKED:
         what += f"; the cause is unknown, as a backend's host could not be asked: {fault.detail}"
         yield replace(fault, detail=what)

@@ -19,4 +19,7 @@ async def test_a_query_reaches_a_blocked_host_through_a_third(monkeypatch, autoj
     here.peers.streams.query = query
     hosts, end = relay.Hosts(here, [there.me.hex()]), End("host2", "", host=there.me.hex())
     found = await hosts.ask(LOOK, EvidenceRequest((end, end), ""), required=True)
-    assert (found, hosts.through) == ({there.me.hex(): HostEvidence()}, {there.me.hex(): third.me})
+    assert (found, hosts.through) == (
+        {there.me.hex(): HostEvidence(accelerates=False)},
+        {there.me.hex(): third.me},
+    )
