@@ -41,14 +41,14 @@ def _slower_polling() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _settings_from_environment() -> Iterator[None]:
-    """Apply MESHD_ACCELERATE=1 and MESHD_TRACKING=isolated to every lab."""
+    """Apply MESHD_ACCELERATE and MESHD_TRACKING to every lab."""
     write_config = Lab._write_config
     begin = Host.begin
 
     def configured(lab: Lab, host: Host, *command: str) -> object:
         written = write_config(lab, host, *command)
-        if os.environ.get("MESHD_ACCELERATE") == "1":
-            host.configure(acceleration={"enabled": True})
+        if accelerate := os.environ.get("MESHD_ACCELERATE"):
+            host.configure(acceleration={"enabled": accelerate == "1"})
         if tracking := os.environ.get("MESHD_TRACKING"):
             host.configure(firewall={"tracking": tracking})
         return written

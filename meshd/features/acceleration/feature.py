@@ -194,7 +194,7 @@ class AccelerationSwitch:
             if self._session is not None:
                 await self._session.review_tunnel()
             yield b"{}\n"
-            if self._session is not None:
+            if self.mode != "off":
                 await trio.sleep_forever()
         finally:
             self._captures -= 1

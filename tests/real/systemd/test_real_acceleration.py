@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from meshctl.lab import wires
+from meshd.features.acceleration import loader
 from tests.real.rigs.booted import BootedLan, wait_for
 from tests.real.rigs.bootedmesh import (
     NEXT,
@@ -56,6 +57,24 @@ for _ in range(3000):
     time.sleep(0 if os.path.exists("/run/close") else 0.1)
 connection.shutdown(socket.SHUT_WR)
 print(connection.recv(1) or "closed", flush=True)
+time.sleep(600)
+"""
+LATE_SERVER = """
+import os, socket, time
+connection, _ = socket.create_server(("", 8000)).accept()
+for _ in range(3000):
+    time.sleep(0 if os.path.exists("/run/speak") else 0.1)
+connection.sendall(b"hello")
+time.sleep(600)
+"""
+LISTENING_CLIENT = """
+import socket, sys, time
+for _ in range(100):
+    if not (connection := socket.socket()).connect_ex((sys.argv[1], 8000)):
+        break
+    time.sleep(0.3)
+print("open", flush=True)
+print(connection.recv(9).decode(), flush=True)
 time.sleep(600)
 """
 SETTING = "\n[acceleration]\nenabled = true\n"
@@ -207,13 +226,50 @@ def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(pa
         wait_for("the table is gone", lambda: "meshd_closing" not in one.sh("nft list tables"), UNIT_S)
 
 
+def test_by_default_an_isolation_knows_a_connection_that_opened_just_before_a_crash(packages):
+    if missing := loader.why_not_automatic():
+        pytest.skip(missing)
+    with ExitStack() as stack:
+        lan = BootedLan(2)
+        stack.callback(lan.remove)
+        form(lan, packages[VERSION])
+        one, two = lan.hosts
+
+        def stored():
+            return two.sh("systemctl show -P NFileDescriptorStore meshd").strip()
+
+        server = Container(two, "server", "python3", "-c", LATE_SERVER)
+        stack.callback(server.end)
+        wait_for("acceleration", lambda: acceleration(two).get("endpoints"), UNIT_S)
+        one.sh("meshctl policy allow blue --from client --to server --port 8000")
+        client = Container(one, "client", "python3", "-c", LISTENING_CLIENT, server.address)
+        stack.callback(client.end)
+        wait_for("a connection", lambda: "open" in client.said, UNIT_S)
+        with another_process(two) as pid:
+            two.sh(f"kill -STOP {pid}")
+            assert stored() == "1"
+            assert "8000" not in two.sh("nft list set bridge meshd_policy m_open_in4")
+            two.sh(f"kill -KILL {pid}")
+        two.sh("meshctl policy isolate blue --select server && touch /run/speak")
+        wait_for("the server's message", lambda: "hello" in client.said, UNIT_S)
+
+        two.sh("meshctl policy rm $(meshctl policy ls -q)")
+        wait_active(two)
+        install(two, released_deb(releases.PREVIOUS))
+        assert (stored(), two.sh("systemctl --failed --no-legend")) == ("0", "")
+        assert ask(two, "status")["health"] == []
+
+
 def test_the_nics_qdisc_outlasts_a_stop_but_not_the_package(packages):
     with ExitStack() as stack:
         lan = BootedLan(1)
         stack.callback(lan.remove)
         form(lan, packages[VERSION])
         (host,) = lan.hosts
+        install(host, released_deb(releases.PREVIOUS))  # it gives the NIC a qdisc on all kernels
         host.sh(f"printf '{SETTING}' >>/etc/meshd/meshd.toml && meshctl reload")
+        wait_active(host)
+        install(host, packages[VERSION])
         wait_active(host)
         assert "clsact" in host.sh("systemctl stop meshd && tc qdisc | grep -v ' dev mo'")
         assert "clsact" not in host.sh("dpkg --remove meshd && tc qdisc | grep -v ' dev mo'")
