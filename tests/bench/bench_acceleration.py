@@ -11,6 +11,9 @@ the root helper that loads the programs, which runs once.
 """
 
 import argparse
+import ctypes
+import json
+import random
 import re
 import resource
 import statistics
@@ -23,14 +26,15 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchlib import Unix, cpu_us, resident_mb
+from benchlib import Unix, resident_mb
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import START_S, Host, wait_for
 from meshctl.namespaces.process import signals_raised
 from meshd.features.acceleration import loader
 from meshd.features.acceleration.libbpf import load_libbpf
-from tests.support.acceleration import state
+from meshd.features.acceleration.young import LASTING_S
+from tests.support.acceleration import ok, state
 from tests.support.sockets import both_ends, listen
 
 SETTLE_S = 10.0  # for the work that follows a start, or a burst of connections
@@ -90,21 +94,39 @@ def empty_maps_mb() -> float:
         libbpf.bpf_object__close(opened)
 
 
+def daemon_cpu_us(host: Host) -> float:
+    """Return a daemon's CPU time. Unlike ``benchlib.cpu_us``, this includes the threads that have ended."""
+    clock = ctypes.c_int()
+    if ctypes.CDLL(None).clock_getcpuclockid(host.pid, ctypes.byref(clock)):
+        raise RuntimeError(f"the daemon of {host.name} has ended")
+    return time.clock_gettime_ns(clock.value) / 1000
+
+
 def idle_ms_per_second(hosts: Sequence[Host], seconds: float) -> list[float]:
-    before = [cpu_us([host]) for host in hosts]
+    before = [daemon_cpu_us(host) for host in hosts]
     time.sleep(seconds)
-    return [(cpu_us([host]) - start) / 1000 / seconds for host, start in zip(hosts, before, strict=True)]
+    return [(daemon_cpu_us(host) - start) / 1000 / seconds for host, start in zip(hosts, before, strict=True)]
 
 
-def lasting_connection_us(cluster: Cluster) -> float:
-    """Return the CPU time of the client's daemon for each connection that stays open, idle time included."""
+def lasting_connection_us(cluster: Cluster, idle_ms: float) -> float:
+    """Return the CPU time of the client's daemon for each connection that stays open, beyond its idle time."""
     with ExitStack() as stack:
         listener = stack.enter_context(listen(cluster.server, PORT))
-        before = cpu_us([cluster.gaining])
+        start, before = time.monotonic(), daemon_cpu_us(cluster.gaining)
         for _ in range(CONNECTIONS):
             both_ends(stack, listener, cluster.client, cluster.address, PORT)
-        time.sleep(SETTLE_S)
-        return (cpu_us([cluster.gaining]) - before) / CONNECTIONS
+        time.sleep(LASTING_S + SETTLE_S)
+        idle_us = 1000 * idle_ms * (time.monotonic() - start)
+        used_us = daemon_cpu_us(cluster.gaining) - before - idle_us
+        if tracked_connections(cluster.gaining) < CONNECTIONS:
+            raise RuntimeError("network policy does not know all the lasting connections yet")
+        return used_us / CONNECTIONS
+
+
+def tracked_connections(host: Host) -> int:
+    """Return how many open outgoing connections the nftables sets of network policy have."""
+    listing = ok(host, "nft", "--json", "list", "set", "bridge", "meshd_policy", "m_open_out4")
+    return len(json.loads(listing)["nftables"][-1]["set"].get("elem", ()))
 
 
 def attach_and_detach_ms(host: Host, number: int) -> tuple[float, float]:
@@ -139,12 +161,17 @@ def compare(default: Cluster, ordinary: Cluster, idle_s: float) -> None:
         "the same on a host that can gain nothing", [resident_mb(host.pid, "RssAnon") for host in not_gaining]
     )
     print_row("kernel memory of the empty maps, MB", [empty_maps_mb(), 0])
-    print_row("CPU time for a lasting connection, us", [*map(lasting_connection_us, (default, ordinary))])
+    print_row("CPU time for a lasting connection, us", [*map(lasting_connection_us, (default, ordinary), idle)])
 
-    rounds = [[attach_and_detach_ms(host, number) for host in gaining] for number in range(ATTACHES)]
-    by_host = [*zip(*rounds, strict=True)]
-    print_row("attach, ms", [statistics.median(attach for attach, _ in times) for times in by_host])
-    print_row("detach, ms", [statistics.median(detach for _, detach in times) for times in by_host])
+    attaches: dict[Host, list[float]] = {host: [] for host in gaining}
+    detaches: dict[Host, list[float]] = {host: [] for host in gaining}
+    for number in range(ATTACHES):
+        for host in random.sample(gaining, len(gaining)):
+            attach_ms, detach_ms = attach_and_detach_ms(host, number)
+            attaches[host].append(attach_ms)
+            detaches[host].append(detach_ms)
+    print_row("attach, ms", [*map(statistics.median, attaches.values())])
+    print_row("detach, ms", [*map(statistics.median, detaches.values())])
 
 
 def main() -> None:
