@@ -161,7 +161,9 @@ def compare(default: Cluster, ordinary: Cluster, idle_s: float) -> None:
         "the same on a host that can gain nothing", [resident_mb(host.pid, "RssAnon") for host in not_gaining]
     )
     print_row("kernel memory of the empty maps, MB", [empty_maps_mb(), 0])
-    print_row("CPU time for a lasting connection, us", [*map(lasting_connection_us, (default, ordinary), idle)])
+    print_row(
+        "CPU time for a lasting connection, us", [*map(lasting_connection_us, (default, ordinary), idle)]
+    )
 
     attaches: dict[Host, list[float]] = {host: [] for host in gaining}
     detaches: dict[Host, list[float]] = {host: [] for host in gaining}
