@@ -28,6 +28,7 @@ while [ "$1" != -- ]; do
 done
 shift
 {private_paths.SHOW}
+chgrp -f {LAB_UID} /proc/net/ip_tables_names /proc/net/ip6_tables_names || true
 for tree in /proc/sys/net/ipv[46]/conf; do mount --bind "$tree" "$tree"; done
 for tree in /etc /etc/meshd /proc/sys /proc/sys/net; do mount -o remount,bind,ro "$tree"; done
 exec "$@"
