@@ -187,7 +187,10 @@ class _Nftables(_Table):
             chosen = [make for make in chosen if make != self._protocol]
         tests = " ".join(make() for make in chosen)
         if kind == "effect":
-            return f'{tests} counter {self._effect()} comment "{WITNESS}"'
+            effect = self._effect()
+            if "dscp" in effect:  # nft puts a test of the IP version before it
+                return f'{tests} {effect} counter comment "{WITNESS}"'
+            return f'{tests} counter {effect} comment "{WITNESS}"'
         if kind == "map":
             return f"{tests} {self._verdict_map(callee)}"
         actions = {
