@@ -210,6 +210,12 @@ def test_iptables_legacy_is_an_objection_unless_it_is_empty(host, monkeypatch, p
     assert objected(host) == "tunnel"
 
 
+def test_proof_creates_no_legacy_table_if_it_can_list_them(host):
+    host.run("iptables-legacy", "-L")
+    assert objected(host) == ""
+    assert host.run("cat", "/proc/net/ip_tables_names").stdout.split() == ["filter"]
+
+
 def test_ebtables_legacy_is_an_objection_unless_it_is_empty(host):
     if not shutil.which("ebtables-legacy") or host.run("ebtables-legacy", "-L", check=False).returncode:
         pytest.skip("needs ebtables-legacy, and a kernel with its tables")
