@@ -20,7 +20,7 @@ from meshd.system.kernel.host import brnetfilter
 
 log = structlog.get_logger("meshd.acceleration")
 
-POLL_S = 1.0  # how often the settings that change without an event are read
+POLL_S = 2.0  # how often the settings that change without an event are read
 REPEAT_S = 300.0  # how long an objection stands without a change; it may be a failure to read the rules
 GRACE_S = 0.04  # how long packets may skip a rule that is known to be in the way
 

@@ -201,24 +201,19 @@ class AccelerationSwitch:
             self._schedule_tunnel_check()
 
     async def review(self) -> None:
-        """Follow the changes that come with no event, and update the alarms."""
+        """Move lasting connections, follow the changes that come with no event, and update the alarms."""
         if self._session is not None:
             await self._session.review()
         elif self._waiting == NO_GAIN:
             self._wake.set()
 
-    def has_young_connections(self) -> bool:
-        """Return whether the programs have recorded connections that the policy's rules do not know."""
+    def needs_frequent_reviews(self) -> bool:
+        """Return whether ``review`` should run often even while the daemon is quiet."""
         datapath = self._session and self._session.datapath
-        return bool(datapath and not datapath.young.is_empty())
-
-    async def move_lasting_connections(self) -> None:
-        """Hand those that have lasted to the rules."""
-        if self._session and (datapath := self._session.datapath) and not datapath.young.is_empty():
-            await self._cluster.reconciler.in_kernel_thread(datapath.young.move_lasting)
+        return self.mode == "forced" or bool(datapath and not datapath.young.is_empty())
 
     def young_connections(self) -> Mapping[str, Mapping[bytes, float]]:
-        """Return those connections, open or just ended, as the rules' sets would have them. Blocks."""
+        """Return the connections that only the programs know, in the form of the policy's sets. Blocks."""
         session = self._session
         datapath = session and session.datapath
         return datapath.young.read_with_ended() if datapath else {}
@@ -288,9 +283,6 @@ class AccelerationFeature(Feature):
                 reports.SubnetsChanged: accelerator.on_addresses,
             },
             tasks=[accelerator.run],
-            jobs=[
-                PeriodicJob(accelerator.review, polls=lambda: accelerator.mode == "forced"),
-                PeriodicJob(accelerator.move_lasting_connections, polls=accelerator.has_young_connections),
-            ],
+            jobs=[PeriodicJob(accelerator.review, polls=accelerator.needs_frequent_reviews)],
             rulesets=[self._ctx.rules, self._ctx.closing],
         )

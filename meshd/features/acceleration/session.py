@@ -226,6 +226,8 @@ class Session:
         self._update_alarm()
         self.notice_records()
         await self.review_tunnel()
+        if (datapath := self.datapath) is not None and not datapath.young.is_empty():
+            await self._cluster.reconciler.in_kernel_thread(datapath.young.move_lasting)
         if self.datapath is not None and self._automatic:
             unload_at = min(self._loaded.deadline, trio.current_time() + UNLOAD_S)
             self._loaded.deadline = unload_at if self._why_needless() else math.inf

@@ -234,7 +234,7 @@ def test_each_network_waits_for_its_own_proof(hosts, ends, new_network, attach, 
 
 
 def obstruct(stack, host, kind, server):
-    """Make another program drop the packets to a server. Return nothing before that is in effect."""
+    """Make another program drop the packets to a server."""
 
     def until_closed(add, delete):
         ok(host, *add.split())
@@ -243,9 +243,8 @@ def obstruct(stack, host, kind, server):
     if kind == "br_netfilter":
         set_sysctl = {"bridge/bridge-nf-call-iptables": "0", "bridge/bridge-nf-call-ip6tables": "0"}
         wires.set_sysctls(host.ns, set_sysctl)
-        time.sleep(2)
         stack.enter_context(firewall(host, "forward", "udp dport 8000 drop"))
-        time.sleep(1)
+        time.sleep(3)
         assert state(host)["endpoints"] == 1
         wires.set_sysctls(host.ns, dict.fromkeys(set_sysctl, "1"))
     elif kind == "input":

@@ -19,11 +19,12 @@ WITHOUT_ENDPOINTS = {
     "thread jobs": 15,
     "programs": 0,
 }
+# Acceleration needs 30 thread jobs and 60 task steps to read the settings that change without an event.
 WITH_AN_ENDPOINT = {
     "wake-ups": 138,
-    "task steps": 515,
+    "task steps": 575,
     "periodic jobs": 160,
-    "thread jobs": 45,
+    "thread jobs": 77,
     "programs": 0,
 }
 

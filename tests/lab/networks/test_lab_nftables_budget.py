@@ -112,6 +112,7 @@ def host(lab2: Lab) -> Host:
     """The first host. It is no router, so meshd also has to limit its forwarding."""
     first = lab2.hosts[0]
     first.stop()
+    first.configure(acceleration={"enabled": False})  # the budgets are those of the ordinary path
     wires.set_sysctls(first.ns, {"ipv4/ip_forward": "0", "ipv6/conf/all/forwarding": "0"})
     first.start()
     first.wait_in_sync()
