@@ -1,6 +1,6 @@
 """CPU time per request of nginx and Redis between two hosts: meshd against Docker Swarm and flannel.
 
-    python tests/bench/bench_apps.py [--rounds 101] [--calls direct outbound published service]
+    python tests/bench/bench_apps.py [--rounds 151] [--calls direct outbound published service]
                                      [--loads keepalive short redis large] [--br-netfilter on off]
 
 Prints Markdown tables, whose ratios are in docs/reference/performance.md. Each ratio is the median of the
@@ -173,7 +173,7 @@ class Comparison:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=101)
+    parser.add_argument("--rounds", type=int, default=151)
     parser.add_argument("--calls", nargs="+", choices=ACCELERATING_HOSTS, default=list(ACCELERATING_HOSTS))
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--br-netfilter", nargs="+", choices=MODES, default=MODES)
