@@ -44,6 +44,7 @@ import os, sys
 fds = [int(fd) for fd in sys.argv[1].split(",") if fd]
 for number, fd in enumerate(fds, start=3):
     os.dup2(fd, number)
+    os.close(fd)
 if fds:
     os.environ["LISTEN_PID"], os.environ["LISTEN_FDS"] = str(os.getpid()), str(len(fds))
 os.execvp(sys.argv[2], sys.argv[2:])

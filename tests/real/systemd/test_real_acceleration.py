@@ -97,17 +97,22 @@ def namespace_of(engine, container):
 
 @pytest.mark.conforms("docker", "acceleration")
 def test_dockers_containers_are_accelerated_until_their_label_isolates_them(engines):
+    """By default where the kernel allows that, so Docker's own rules must pass the proof."""
     one, two = engines[:2]
     one.host.json("network", "create", "blue")
     with ExitStack() as stack:
         for engine, name in ((one, "web"), (two, "db")):
             engine.host.wait_network("blue")
-            accelerate(engine.host)
+            if loader.why_not_automatic():
+                accelerate(engine.host)
             engine.join("blue")
             stack.enter_context(engine.names_are_read())
             engine.run(name, "blue", "--label", f"meshd.label.app={name}")
             stack.callback(engine.docker, "rm", "-f", name)
         two.well("restart", "-t", "0", "db")
+        for host in (one.host, two.host):
+            wait_for("acceleration", lambda host=host: state(host)["endpoints"], UNIT_S)
+            assert state(host)["kernel_tunnel"] == ""
         web, db = stack.enter_context(namespace_of(one, "web")), stack.enter_context(namespace_of(two, "db"))
         for port in (8000, 8001):
             stack.enter_context(closing(Server(db, "db", port)))
