@@ -28,7 +28,7 @@ def accelerate(host, *, on=True):
         now = state(host)
         if now["automatic"] != (on == "auto"):
             return False
-        assert now["problem"] in ("", "starting"), now["problem"]
+        assert on == "auto" or now["problem"] in ("", "starting"), now["problem"]
         return now["active"] if on else not now["enabled"]
 
     wait_for(f"acceleration on {host.name} is {'active' if on else 'off'}", START_S, done)

@@ -50,21 +50,31 @@ def add_conntrack_entries(ends: Mapping[bytes, LocalEnd], young: ConnectionSets,
             link.transact(batch)  # the kernel refuses an entry that it has already
 
 
-def _requests(ends: Mapping[bytes, LocalEnd], young: ConnectionSets, copy: Connections) -> Iterator[bytes]:
+def _flows(
+    ports: Container[bytes], young: ConnectionSets, copy: Connections
+) -> Iterator[tuple[str, bytes, float]]:
+    """Yield the set, key and remaining lifetime of each known flow, some of them twice."""
     for kind, way, version in itertools.product(_KINDS, BACK, VERSIONS):
         name = f"{kind}_{way}{version}"
-        protocol, remembered_s, sysctl = _KINDS[kind]
-        timeout_s = sysctls.read(sysctls.CONNTRACK + sysctl) or 0
-        entries = itertools.chain(young.get(name, {}).items(), parse_dumped_set(copy.dump([name]), name))
-        for key, left_s in entries:
-            end = ends.get(key[:IFNAME_BYTES])
-            peer = (key[IFNAME_BYTES:-8], key[-4:-2])
-            expires_s = int(timeout_s - (remembered_s - left_s))
-            if end is None or peer[0] not in end.peers or expires_s <= 0:
-                continue
-            for own in ((ip, key[-8:-6]) for ip in end.ips if len(ip) == len(peer[0])):
-                opener, server = (own, peer) if way == OUT else (peer, own)
-                yield _pack_entry(protocol, opener, server, expires_s)
+        yield from ((name, *each) for each in young.get(name, {}).items())
+        yield from ((name, *each) for each in parse_dumped_set(copy.dump([name]), name))
+    for kind in _KINDS:  # a firewall that is reloaded often flushes the sets together with its own rules
+        yield from copy.remembered(kind, ports)
+
+
+def _requests(ends: Mapping[bytes, LocalEnd], young: ConnectionSets, copy: Connections) -> Iterator[bytes]:
+    timeouts_s = {kind: sysctls.read(sysctls.CONNTRACK + each[2]) or 0 for kind, each in _KINDS.items()}
+    for name, key, left_s in _flows(ends, young, copy):
+        kind, _, way = name[:-1].partition("_")
+        protocol, remembered_s, _ = _KINDS[kind]
+        end = ends.get(key[:IFNAME_BYTES])
+        peer = (key[IFNAME_BYTES:-8], key[-4:-2])
+        expires_s = int(timeouts_s[kind] - max(0, remembered_s - left_s))
+        if end is None or peer[0] not in end.peers or expires_s <= 0:
+            continue
+        for own in ((ip, key[-8:-6]) for ip in end.ips if len(ip) == len(peer[0])):
+            opener, server = (own, peer) if way == OUT else (peer, own)
+            yield _pack_entry(protocol, opener, server, expires_s)
 
 
 def _pack_entry(protocol: int, opener: _End, server: _End, expires_s: int) -> bytes:

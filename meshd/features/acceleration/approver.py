@@ -1,8 +1,7 @@
 """For "auto": keeps the proof about other firewalls (proof.py) current, and makes the data path follow it."""
 
 import socket
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Mapping
 from ipaddress import ip_network
 
 import structlog
@@ -11,6 +10,7 @@ import trio
 from meshd.core.plan import names
 from meshd.errors import KernelError
 from meshd.features.acceleration import adoption, eligible, events, proof
+from meshd.features.acceleration.backstop import Backstop
 from meshd.features.acceleration.datapath import Approval, Datapath
 from meshd.features.policy.enforce.connections import Connections, pack_port_name
 from meshd.model import Network, NetworkId
@@ -22,7 +22,6 @@ log = structlog.get_logger("meshd.acceleration")
 
 POLL_S = 2.0  # how often the settings that change without an event are read
 REPEAT_S = 300.0  # how long an objection stands without a change; it may be a failure to read the rules
-GRACE_S = 0.04  # how long packets may skip a rule that is known to be in the way
 
 
 class Approver:
@@ -37,9 +36,14 @@ class Approver:
         self._rules_changed = False
         self._repeat_at = 0.0
         self._wake = trio.Event()
-        self.approval = Approval()
+        self._approval = Approval()  # what the data path has
         self.objections: dict[NetworkId, str] = {}  # the rule that is in each network's way
         self.untracked: set[NetworkId] = set()  # the networks that may have flows which conntrack lacks
+
+    @property
+    def approves_nothing(self) -> bool:
+        """Whether a rule is in the way of every network."""
+        return bool(self.objections) and not self._approval.spaces
 
     def has_examined(self, network: NetworkId) -> bool:
         """Return whether the last proof has covered a network."""
@@ -55,33 +59,53 @@ class Approver:
         generation = await self._cluster.reconciler.in_kernel_thread(
             lambda: kernel.openings.firewalls().generation
         )
-        self._rules_changed |= generation != self._generation or await self._has_eventless_change()
+        eventless = await trio.to_thread.run_sync(proof.eventless_state, self._scope)
+        self._rules_changed |= (generation, eventless) != (self._generation, self._eventless)
         self._generation = generation
-        await self._prove(None)
+        if (networks := self._begin_proof()) is not None:
+            await self._prove_networks(networks, None)
 
     async def follow(
         self, datapath: Datapath, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Keep a data path's approval current until cancelled. Raises KernelError."""
-        with events.subscribe_nftables() as changes:
+
+        def note_change() -> None:
             self._rules_changed = True
-            await self._prove(datapath)
-            task_status.started()
+            bridges.note_change()
+            tunnel.note_change()
+            self._wake.set()
+
+        async def prove() -> None:
+            networks = self._begin_proof()
+            with tunnel.dealing_with_changes():
+                with bridges.dealing_with_changes():
+                    if networks is not None:
+                        await self._prove_networks(networks, datapath)
+                if networks is not None:
+                    await self._prove_tunnel(datapath)
+
+        self._approval = Approval()
+        self._rules_changed = True
+        with events.subscribe_nftables() as changes:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._watch_rules, changes)
-                nursery.start_soon(self._poll, datapath)
+                bridges = Backstop(nursery, datapath.paused)
+                tunnel = Backstop(nursery, datapath.holding_encapsulation)
+                await prove()
+                task_status.started()
+                nursery.start_soon(_watch_rules, changes, note_change)
+                nursery.start_soon(self._poll, datapath, note_change)
                 while True:
                     await self._wake.wait()
                     self._wake = trio.Event()
-                    await self._prove(datapath)
+                    await prove()
 
-    async def _watch_rules(self, changes: socket.socket) -> None:
-        while True:
-            await events.wait_for_foreign_rules(changes)
-            self._rules_changed = True
-            self._wake.set()
+    async def release(self, datapath: Datapath) -> None:
+        """Hand all flows to conntrack, because nobody will follow the firewalls for them."""
+        await self._add_conntrack_entries(self.untracked, datapath)
+        self.untracked = set()
 
-    async def _poll(self, datapath: Datapath) -> None:
+    async def _poll(self, datapath: Datapath, note_change: Callable[[], None]) -> None:
         def read() -> tuple[object, bool]:
             return proof.eventless_state(self._scope), datapath.attachments.has_new_tcx_program()
 
@@ -89,48 +113,53 @@ class Approver:
             await trio.sleep_until(wakeups.aligned_deadline_after(POLL_S))
             eventless, has_new_program = await trio.to_thread.run_sync(read)
             if eventless != self._eventless:
-                self._rules_changed = True
-                self._wake.set()
+                note_change()
             if has_new_program:
-                async with promptly(datapath):
+                with datapath.paused():
                     await self._cluster.reconciler.in_kernel_thread(datapath.review_devices)
 
-    async def _has_eventless_change(self) -> bool:
-        return await trio.to_thread.run_sync(proof.eventless_state, self._scope) != self._eventless
-
-    async def _prove(self, datapath: Datapath | None) -> None:
+    def _begin_proof(self) -> dict[NetworkId, Network] | None:
+        """Return the networks to examine, or None if the last proof still stands."""
         networks = self._local_networks()
         scope = self._scope_of(networks)
-        is_due = (
-            self.objections or self.approval.tunnel_objection
-        ) and trio.current_time() >= self._repeat_at
+        has_objection = self.objections or self._approval.tunnel_objection
+        is_due = has_objection and trio.current_time() >= self._repeat_at
         if scope == self._scope and not (self._rules_changed or is_due):
-            return
-        self._repeat_at = trio.current_time() + REPEAT_S
-        self._rules_changed = False
-        self._eventless, found = await trio.to_thread.run_sync(
-            lambda: (proof.eventless_state(scope), proof.find_objections(scope))
-        )
+            return None
         self._scope = scope
-        before = self.approval
+        self._rules_changed = False
+        self._repeat_at = trio.current_time() + REPEAT_S
+        return networks
+
+    async def _prove_networks(self, networks: Mapping[NetworkId, Network], datapath: Datapath | None) -> None:
+        scope = self._scope
+        self._eventless, found = await trio.to_thread.run_sync(
+            lambda: (proof.eventless_state(scope), proof.find_objections(scope._replace(tunnel=None)))
+        )
         objections = {id_: why for id_ in networks if (why := found.bridges[names.bridge(id_)])}
-        spaces = frozenset((id_, each.subnets) for id_, each in networks.items() if id_ not in objections)
-        self.approval = Approval(spaces, scope.tunnel, found.tunnel)
         stopped = self.untracked & objections.keys()
         for id_ in stopped:
             log.info("a network is no longer accelerated", network=networks[id_].name, why=objections[id_])
-        self.objections = objections
+        await self._add_conntrack_entries(stopped, datapath)
         self.untracked -= stopped
-        if datapath is None:
-            await self._add_conntrack_entries(stopped, None)
-            return
-        self.untracked |= networks.keys() - objections.keys()
-        with ExitStack() as holds:
-            if found.tunnel and not before.tunnel_objection:
-                holds.enter_context(datapath.holding_encapsulation())
-            async with promptly(datapath, is_urgent=bool(stopped)):
-                await self._add_conntrack_entries(stopped, datapath)
-                await self._cluster.reconciler.in_kernel_thread(datapath.approve, self.approval)
+        if datapath is not None:
+            approved = networks.keys() - objections.keys()
+            self.untracked |= approved
+            spaces = frozenset((id_, networks[id_].subnets) for id_ in approved)
+            await self._apply(self._approval._replace(spaces=spaces), datapath)
+        self.objections = objections
+
+    async def _prove_tunnel(self, datapath: Datapath) -> None:
+        scope = self._scope._replace(bridges={})
+        found = await trio.to_thread.run_sync(proof.find_objections, scope)
+        await self._apply(
+            self._approval._replace(tunnel=scope.tunnel, tunnel_objection=found.tunnel), datapath
+        )
+
+    async def _apply(self, approval: Approval, datapath: Datapath) -> None:
+        if approval != self._approval:  # the kernel thread may be busy
+            await self._cluster.reconciler.in_kernel_thread(datapath.approve, approval)
+            self._approval = approval
 
     def _local_networks(self) -> dict[NetworkId, Network]:
         """Return the networks that have endpoints here, and that the records allow to be accelerated."""
@@ -175,20 +204,7 @@ class Approver:
                 yield pack_port_name(names.veth(id_)), adoption.LocalEnd(endpoints[id_].ips, peers)
 
 
-@asynccontextmanager
-async def promptly(datapath: Datapath, *, is_urgent: bool = True) -> AsyncIterator[None]:
-    """Pause the programs if an urgent change takes longer than GRACE_S, until it is done.
-
-    They are not paused at once, because conntrack would then keep all networks' busy flows on the bridge.
-    """
-
-    async def pause_when_due() -> None:
-        await trio.sleep(GRACE_S)
-        with suppress(KernelError), datapath.paused():
-            await trio.sleep_forever()
-
-    async with trio.open_nursery() as nursery:
-        if is_urgent:
-            nursery.start_soon(pause_when_due)
-        yield
-        nursery.cancel_scope.cancel()
+async def _watch_rules(changes: socket.socket, note_change: Callable[[], None]) -> None:
+    while True:
+        await events.wait_for_foreign_rules(changes)
+        note_change()

@@ -29,12 +29,16 @@ class Attachments:
         self._unnoticed = unnoticed
         self._filters: set[int] = set()  # the ifindexes of the devices with a filter that runs these programs
         self._links: dict[int, int] = {}  # the descriptors of the tcx links, by ifindex
+        self._examined: set[int] = set()  # the devices that ``attach`` has accepted, or is examining
         self._results: dict[int, tuple[Role, str]] = {}  # of ``attach``, since ``forget_results``
 
     def attach(self, device: int, role: Role) -> str:
         """Attach a program to a device, unless it is there. Return why the device cannot be used, or ""."""
         if device not in self._results:
+            self._examined.add(device)  # first, so that no change after the examination is missed
             self._results[device] = (role, self._attach(device, role))
+            if self._results[device][1]:
+                self._examined.discard(device)
         return self._results[device][1]
 
     def _attach(self, device: int, role: Role) -> str:
@@ -75,9 +79,9 @@ class Attachments:
             if not why and (role == "vxlan" or device in self._links)
         )
 
-    def is_any_used(self, devices: Set[int]) -> bool:
-        """Return whether the programs rely on one of these devices. Any thread may call this."""
-        return any(not self._results.get(device, ("port", plan.TC))[1] for device in devices)
+    def has_examined_any(self, devices: Set[int]) -> bool:
+        """Return whether the programs may rely on one of these devices. Any thread may call this."""
+        return any(device in self._examined for device in devices)
 
     def forget_results(self) -> None:
         """Make ``attach`` examine each device again."""
@@ -87,6 +91,7 @@ class Attachments:
         """Close the links of the devices that ``attach`` has not accepted since ``forget_results``."""
         used = {device for device, (_, why) in self._results.items() if not why}
         self._filters &= used
+        self._examined &= used
         for device in self._links.keys() - used:
             os.close(self._links.pop(device))
 

@@ -165,9 +165,9 @@ class Datapath:
         self._records_young = True
         self._maps.record_young(True)
 
-    def review_devices(self, changed: Set[int] | None = None) -> None:
-        """Stop using the devices to which another program has attached something. None stands for any."""
-        if self._running and (changed is None or self.attachments.is_any_used(changed)):
+    def review_devices(self) -> None:
+        """Stop using the devices to which another program has attached something."""
+        if self._running:
             with self._stopping_on_error():
                 self._read_devices_again()
                 self._plan.repeat_all()

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import trio
 
-from meshd.core.plan import names
+from meshd.core.plan import inventory
 from meshd.features.acceleration import filters
 from meshd.features.acceleration.ipsec import NETLINK_XFRM, XFRMNLGRP_EXPIRE, XFRMNLGRP_POLICY
 from meshd.system.kernel import failures
@@ -16,6 +16,7 @@ from meshd.system.kernel.netlink.watch import NFNLGRP_NFTABLES, RTNLGRP_IPV4_RUL
 _BUFFER_BYTES = 1 << 20
 _DATAGRAM_BYTES = 1 << 16
 _DATAGRAMS_MAX = 100  # read before yielding to the event loop
+_SHARED_BLOCK = -1  # TCM_IFINDEX_MAGIC_BLOCK: the filter is in a block that several devices may use
 _TABLE_NAME = 1  # the attribute that names the table, in all nftables events
 # The proof does not depend on the elements of named sets.
 _IRRELEVANT = (nftelements.NFT_MSG_NEWSETELEM, nftelements.NFT_MSG_DELSETELEM, nftsocket.NFT_MSG_NEWGEN)
@@ -65,7 +66,7 @@ async def wait_for_foreign_rules(events: socket.socket) -> None:
         for kind, body in _messages(datagrams):
             if kind & 0xFF not in _IRRELEVANT:
                 table = frames.parse_attributes(body, nftelements.NFGENMSG.size).get(_TABLE_NAME)
-                if not names.is_our_table(frames.parse_string(table)):
+                if not inventory.is_meshd_table(frames.parse_string(table)):
                     return
 
 
@@ -73,7 +74,7 @@ async def wait_for_foreign_tc(events: socket.socket) -> set[int] | None:
     """Return the ifindexes of the next devices that get another program's filter or qdisc, if known."""
     while (datagrams := await receive(events)) is not None:
         if devices := {filters.device_with_foreign_addition(*each) for each in _messages(datagrams)} - {0}:
-            return devices
+            return None if _SHARED_BLOCK in devices else devices
     return None
 
 

@@ -2,14 +2,14 @@
 
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated
 
 import structlog
 import trio
 
 from meshd.core.state.store import Change
 from meshd.errors import MeshdError
-from meshd.features.acceleration.context import AccelerationContext
+from meshd.features.acceleration.context import AccelerationContext, Mode
 from meshd.features.acceleration.status import (
     AUTO_MARKER,
     MARKER,
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshd.acceleration")
 
-Mode = Literal["off", "auto", "forced"]
-# Without a record of the open connections, conntrack could not take them over when a stateful rule arrives.
 UNTRACKED = '"auto" needs firewall.tracking = "all"'
 
 
@@ -54,14 +52,6 @@ class AccelerationSwitch:
         self._wake = trio.Event()
         self._captures = 0
         prober.listeners.append(self._schedule_tunnel_check)
-
-    @property
-    def mode(self) -> Mode:
-        """What the settings ask for."""
-        settings = self._cluster.settings
-        if settings.acceleration.enabled == "auto":
-            return "auto" if settings.firewall.tracking == "all" else "off"
-        return "forced" if settings.acceleration.enabled else "off"
 
     async def recover(self, stored: Mapping[str, int]) -> None:
         """Tell the policy's rules of the connections that only a crashed daemon's programs knew."""
@@ -85,10 +75,10 @@ class AccelerationSwitch:
     async def run(self) -> None:
         """Follow the settings until cancelled."""
         while True:
-            mode = self.mode
+            mode = self._ctx.mode
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run_mode, mode)
-                while self.mode == mode:
+                while self._ctx.mode == mode:
                     self._reloaded = trio.Event()
                     await self._reloaded.wait()
                 nursery.cancel_scope.cancel()
@@ -194,7 +184,7 @@ class AccelerationSwitch:
             if self._session is not None:
                 await self._session.review_tunnel()
             yield b"{}\n"
-            if self.mode != "off":
+            if self._ctx.mode != "off":
                 await trio.sleep_forever()
         finally:
             self._captures -= 1
@@ -210,7 +200,7 @@ class AccelerationSwitch:
     def needs_frequent_reviews(self) -> bool:
         """Return whether ``review`` should run often even while the daemon is quiet."""
         datapath = self._session and self._session.datapath
-        return self.mode == "forced" or bool(datapath and not datapath.young.is_empty())
+        return self._ctx.mode == "forced" or bool(datapath and not datapath.young.is_empty())
 
     def young_connections(self) -> Mapping[str, Mapping[bytes, float]]:
         """Return the connections that only the programs know, in the form of the policy's sets. Blocks."""
@@ -224,11 +214,11 @@ class AccelerationSwitch:
             return self._session.status()
         if self._cluster.settings.acceleration.enabled == "auto":
             return AccelerationShape(
-                problem=self._waiting if self.mode == "auto" else UNTRACKED, automatic=True
+                problem=self._waiting if self._ctx.mode == "auto" else UNTRACKED, automatic=True
             )
         return (
             AccelerationShape(enabled=True, problem=STARTING)
-            if self.mode == "forced"
+            if self._ctx.mode == "forced"
             else AccelerationShape()
         )
 

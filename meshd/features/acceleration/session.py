@@ -12,7 +12,8 @@ import trio
 from meshd.alarms import Alarm
 from meshd.errors import KernelError, MeshdError
 from meshd.features.acceleration import events, firewalls, leftovers, plan, request
-from meshd.features.acceleration.approver import Approver, promptly
+from meshd.features.acceleration.approver import Approver
+from meshd.features.acceleration.backstop import Backstop
 from meshd.features.acceleration.context import AccelerationContext
 from meshd.features.acceleration.datapath import STRICT_CONNTRACK, Datapath, conntrack_is_strict
 from meshd.features.acceleration.maps import Maps
@@ -52,6 +53,7 @@ class Session:
         self._examined: tuple[object, Alarm | None] = (None, None)  # the inputs and result of the last check
         self._marker = Path(cluster.settings.host.run_dir, AUTO_MARKER if automatic else MARKER)
         self._failure: MeshdError | None = None  # why loading the programs has failed
+        self._pause_s = RETRY_S[0]
         self._needless = ""  # why "auto" has no use for them
         self._loaded = trio.CancelScope()  # its deadline unloads them
         self._retry = trio.Event()
@@ -64,7 +66,6 @@ class Session:
     async def run(self) -> None:
         """Accelerate until cancelled. Failures are reported, and then retried at growing intervals."""
         cluster = self._cluster
-        pause_s = RETRY_S[0]
         try:
             while True:
                 self._retry = trio.Event()
@@ -75,9 +76,9 @@ class Session:
                     self._failure = _first_error(errors)
                 self._update_alarm()
                 if self._failure is not None:
-                    with trio.move_on_after(pause_s):
+                    with trio.move_on_after(self._pause_s):
                         await self._retry.wait()
-                    pause_s = min(2 * pause_s, RETRY_S[1])
+                    self._pause_s = min(2 * self._pause_s, RETRY_S[1])
         finally:
             if cluster.left.is_set():
                 with trio.CancelScope(shield=True):
@@ -129,7 +130,11 @@ class Session:
         cluster = self._cluster
         tracker = Tracker(cluster.reconciler.tables_of(self._ctx.policy), self._ctx.connections)
         maps = Maps(await request.programs(Path(cluster.settings.host.run_dir), cluster.source))
-        datapath = Datapath(maps, cluster.settings.vxlan.port, tracker, automatic=self._automatic)
+        try:
+            datapath = Datapath(maps, cluster.settings.vxlan.port, tracker, automatic=self._automatic)
+        except KernelError:
+            maps.close()
+            raise
         self._loaded = trio.CancelScope()
         try:
             with self._loaded, ExitStack() as sockets:
@@ -137,8 +142,8 @@ class Session:
                 routing = sockets.enter_context(events.subscribe_routing_rules())
                 traffic_control = sockets.enter_context(events.subscribe_traffic_control())
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._follow_ipsec_policies, datapath, ipsec)
-                    nursery.start_soon(self._follow_routing_rules, routing)
+                    nursery.start_soon(self._follow_tunnel_settings, datapath, ipsec)
+                    nursery.start_soon(self._follow_tunnel_settings, datapath, routing)
                     nursery.start_soon(self._follow_traffic_control, datapath, traffic_control)
                     await self._write_tables()
                     if self._automatic:
@@ -167,6 +172,7 @@ class Session:
         cluster = self._cluster
         self.datapath = datapath
         self._failure = None
+        self._pause_s = RETRY_S[0]
         await self.review_tunnel()
         await cluster.reconciler.in_kernel_thread(
             cluster.kernel.packets.set_tracing_listener, datapath.sample_all
@@ -174,27 +180,37 @@ class Session:
         await cluster.reconciler.set_bypass(datapath)
         log.info("acceleration is on")
 
-    async def _follow_ipsec_policies(self, datapath: Datapath, changes: socket.socket) -> None:
+    async def _follow_tunnel_settings(self, datapath: Datapath, changes: socket.socket) -> None:
         while True:
             await events.receive(changes)
             with datapath.holding_encapsulation():  # the kernel thread may be busy for a while
                 await self.review_tunnel()
 
-    async def _follow_routing_rules(self, changes: socket.socket) -> None:
-        while True:
-            await events.receive(changes)
-            await self.review_tunnel()
-
     async def _follow_traffic_control(self, datapath: Datapath, changes: socket.socket) -> None:
-        while True:
-            devices = await events.wait_for_foreign_tc(changes)
-            is_urgent = devices is not None and datapath.attachments.is_any_used(devices)
-            async with promptly(datapath, is_urgent=is_urgent):
-                await self._cluster.reconciler.in_kernel_thread(datapath.review_devices, devices)
+        changed = trio.Event()
+
+        async def watch() -> None:
+            while True:
+                devices = await events.wait_for_foreign_tc(changes)
+                if devices is None or datapath.attachments.has_examined_any(devices):
+                    backstop.note_change()
+                    changed.set()
+
+        async with trio.open_nursery() as nursery:
+            backstop = Backstop(nursery, datapath.paused)
+            nursery.start_soon(watch)
+            while True:
+                await changed.wait()
+                changed = trio.Event()
+                with backstop.dealing_with_changes():
+                    await self._cluster.reconciler.in_kernel_thread(datapath.review_devices)
 
     async def _close(self, datapath: Datapath) -> None:
         cluster = self._cluster
         reconciler = self._cluster.reconciler
+        # Not before a restart, after which idle connections can be accelerated again.
+        if self._automatic and (self._loaded.cancelled_caught or self._ctx.mode == "off"):
+            await self.approver.release(datapath)
         await reconciler.in_kernel_thread(cluster.kernel.packets.set_tracing_listener, None)
         await reconciler.set_bypass(None)
         self._ctx.rules.set_enabled(wanted=False)
@@ -211,7 +227,7 @@ class Session:
     def _inactive_reason(self) -> str:
         if self.datapath is None:
             return self._failure.what if self._failure else self._needless or STARTING
-        if self.approver.objections and not self.approver.approval.spaces:
+        if self.approver.approves_nothing:
             return IN_THE_WAY
         return self.datapath.report.problem
 

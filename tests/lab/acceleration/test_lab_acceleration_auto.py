@@ -12,6 +12,7 @@ from meshd.features.acceleration import loader
 from tests.lab.labtools import released_package
 from tests.support.acceleration import (
     TRIPS,
+    accelerate,
     is_fast,
     is_silent,
     ok,
@@ -24,6 +25,8 @@ from tests.support.acceleration import (
 from tests.support.lab_services import BR_NETFILTER, set_br_netfilter
 from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask, both_ends, connect, listen, socket_in
+
+DIVERT = "action mirred egress redirect dev lo"
 
 pytestmark = [pytest.mark.lab, pytest.mark.guest]
 needs_br_netfilter = pytest.mark.skipif(not BR_NETFILTER.exists(), reason="needs br_netfilter")
@@ -73,12 +76,14 @@ def open_between(stack, client, server, port):
 
 
 @contextmanager
-def firewall(host, hook, rules, family="inet"):
-    ok(host, "nft", f"table {family} own {{ chain c {{ type filter hook {hook} priority 0; {rules}; }}; }}")
+def firewall(host, hook, rules, family="inet", before=""):
+    """Add an operator's table, whose name begins like those of meshd's own."""
+    chain = f"chain c {{ type filter hook {hook} priority 0; {rules}; }}"
+    ok(host, "nft", f"{before} table {family} meshd_mine {{ {chain}; }}")
     try:
         yield
     finally:
-        ok(host, "nft", f"delete table {family} own")
+        ok(host, "nft", f"delete table {family} meshd_mine")
 
 
 def test_programs_are_loaded_only_for_an_endpoint_that_can_gain(hosts, new_network, attach):
@@ -205,7 +210,7 @@ def test_a_new_rule_applies_and_spares_established_connections(hosts, overlay, e
         wait_for("the rule is noticed", SETTLE_S, lambda: state(two)["excluded"] or not state(two)["active"])
         two.wait_in_sync()
         assert f"network {overlay}: " in (shown := two.meshctl("status", "-v").stdout)
-        assert "inet own c" in shown
+        assert "inet meshd_mine c" in shown
         assert "all is well" in two.meshctl("status").stdout
         with promise("the host's firewall applies"):
             assert isinstance(ask(web.ns, db.v4, 8000, seconds=SILENCE_S), str)
@@ -214,6 +219,34 @@ def test_a_new_rule_applies_and_spares_established_connections(hosts, overlay, e
             assert passes(client, server)
     wait_fast(two)
     assert is_fast(two, stack.enter_context(connect(web.ns, db.v4, 8000)))
+
+
+@needs_br_netfilter
+@pytest.mark.long
+@pytest.mark.parametrize("event", ["flush", "off", "restart"])
+def test_a_stateful_rule_spares_older_connections_after(hosts, ends, stack, event):
+    two = hosts[1]
+    web, db = ends
+    idle = open_between(stack, web, db, 5432)
+    wait_until_moved(two)
+    if event == "off":
+        accelerate(two, on=False)
+        stack.callback(accelerate, two, on="auto")
+    elif event == "restart":
+        two.stop()
+    rules = "ct state established accept; meta l4proto tcp reject with tcp reset"
+    with firewall(two, "forward", rules, before="flush ruleset;" if event == "flush" else ""):
+        if event == "restart":
+            two.start()
+
+        def is_tracked():
+            return ok(two, "cat", "/proc/net/nf_conntrack").count("dport=5432") >= len(idle)
+
+        wait_for("conntrack knows the connections", SETTLE_S, is_tracked)
+        two.wait_in_sync()
+        for client, server in idle:
+            assert passes(server, client)
+            assert passes(client, server)
 
 
 @needs_br_netfilter
@@ -254,19 +287,19 @@ def obstruct(stack, host, kind, server):
     elif kind == "legacy":
         rule = "FORWARD -p udp --dport 8000 -j DROP"
         until_closed(f"iptables-legacy -A {rule}", f"iptables-legacy -D {rule}")
+    elif kind == "block":
+        until_closed("tc qdisc add dev eth0 ingress_block 7 clsact", "tc qdisc del dev eth0 clsact")
+        ok(host, "sh", "-c", f"tc filter add block 7 protocol ip u32 match ip dport 4789 0xffff {DIVERT}")
     else:
         device = {"nic": "eth0", "vxlan": f"mv{server.devices}"}[kind]
         until_closed(f"tc qdisc add dev {device} ingress", f"tc qdisc del dev {device} ingress")
         match = "match ip dport 4789 0xffff" if kind == "nic" else "match ip dport 8000 0xffff"
-        ok(
-            host,
-            *f"tc filter add dev {device} ingress protocol ip u32 {match} action mirred egress redirect dev lo".split(),
-        )
+        ok(host, *f"tc filter add dev {device} ingress protocol ip u32 {match} {DIVERT}".split())
 
 
 @needs_br_netfilter
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["input", "bridge", "legacy", "br_netfilter", "nic", "vxlan"])
+@pytest.mark.parametrize("kind", ["input", "bridge", "legacy", "br_netfilter", "nic", "vxlan", "block"])
 def test_whatever_another_program_adds_applies_to_an_open_flow(hosts, ends, stack, kind):
     two = hosts[1]
     web, db = ends
@@ -277,7 +310,7 @@ def test_whatever_another_program_adds_applies_to_an_open_flow(hosts, ends, stac
 
         def is_noticed():
             now = state(two)
-            return now["kernel_tunnel"] if kind in ("input", "nic") else not now["endpoints"]
+            return now["kernel_tunnel"] if kind in ("input", "nic", "block") else not now["endpoints"]
 
         wait_for("meshd notices", 10, is_noticed)  # sooner than the periodic comparison
         with promise("the host's firewall applies"):

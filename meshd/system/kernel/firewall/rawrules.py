@@ -9,7 +9,7 @@ import errno
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
-from meshd.core.plan import names
+from meshd.core.plan import inventory
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import extensions, legacy, nftelements, nftsocket
 from meshd.system.kernel.firewall.foreign import (
@@ -204,7 +204,7 @@ def foreign_base_chains(link: netlink.Netlink, family: str, limit: int = 0) -> I
     """Yield the other programs' base chains of one family. ``_dump`` describes ``limit``."""
     for attrs in _dump(link, NFT_MSG_GETCHAIN, family, limit=limit):
         table = frames.parse_string(attrs[NFTA_CHAIN_TABLE])
-        if NFTA_CHAIN_HOOK not in attrs or names.is_our_table(table):
+        if NFTA_CHAIN_HOOK not in attrs or inventory.is_meshd_table(table):
             continue
         hook = frames.nested_attributes(attrs, NFTA_CHAIN_HOOK)
         devices = [*frames.attribute_values(hook.get(NFTA_HOOK_DEVS, b"")), hook.get(NFTA_HOOK_DEV, b"")]
