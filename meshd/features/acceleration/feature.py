@@ -50,6 +50,8 @@ class AccelerationSwitch:
         self._waiting = STARTING  # why "auto" has no session
         self._reloaded = trio.Event()
         self._wake = trio.Event()
+        self._running = trio.CancelScope()
+        self._stopped: trio.Event | None = None
         self._captures = 0
         prober.listeners.append(self._schedule_tunnel_check)
 
@@ -73,7 +75,19 @@ class AccelerationSwitch:
             )
 
     async def run(self) -> None:
-        """Follow the settings until cancelled."""
+        """Follow the settings until cancelled or stopped."""
+        self._stopped = trio.Event()
+        with self._running:
+            await self._follow_settings()
+        self._stopped.set()
+
+    async def stop(self) -> None:
+        """Move the young connections now, before the policy saves its copy for the next daemon."""
+        self._running.cancel()
+        if self._stopped is not None:
+            await self._stopped.wait()
+
+    async def _follow_settings(self) -> None:
         while True:
             mode = self._ctx.mode
             async with trio.open_nursery() as nursery:
@@ -273,6 +287,7 @@ class AccelerationFeature(Feature):
                 reports.SubnetsChanged: accelerator.on_addresses,
             },
             tasks=[accelerator.run],
+            on_stop=[accelerator.stop],
             jobs=[PeriodicJob(accelerator.review, polls=accelerator.needs_frequent_reviews)],
             rulesets=[self._ctx.rules, self._ctx.closing],
         )

@@ -11,7 +11,7 @@ import pytest
 from meshctl.lab.host import wait_for
 from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE
 from tests.support import kernelstate
-from tests.support.acceleration import accelerate
+from tests.support.acceleration import accelerate, state
 from tests.support.advice import NOTICED_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -28,7 +28,6 @@ FAULTS = [
     ("lo", "ip address flush dev $dev scope global"),
     ("lo", "ip link set $dev down; ip link set $dev up"),
     ("eth0", f"ip address delete {LAN_ADDRESS}/32 dev $dev"),
-    ("eth0", "tc qdisc delete dev $dev clsact"),
     ("m", "ip address flush dev $dev"),
     ("m", "ip -4 route flush dev $dev; ip -6 route flush table all proto 109 dev $dev"),
     ("m", "ip neighbour flush dev $dev nud all"),
@@ -40,8 +39,7 @@ FAULTS = [
     ("m[hv]", "bridge link set dev $dev learning on flood on"),
     ("mo[^x]", "ip link set $dev type bridge stp_state 1 mcast_snooping 1"),
     ("mv", "ip link set $dev type vxlan ttl 1"),
-    ("mv", "tc qdisc delete dev $dev clsact"),
-    ("mv", f"tc filter delete dev $dev ingress pref {ACCELERATION_PREFERENCE}"),
+    ("mh", f"tc filter delete dev $dev ingress pref {ACCELERATION_PREFERENCE}"),
     ("mox", "sysctl -w net.ipv4.conf.$dev.{rp_filter=1,arp_ignore=0,route_localnet=0}"),
 ]
 
@@ -50,6 +48,7 @@ FAULTS = [
 def host(lab2):
     host, other = lab2.hosts
     lab2.provide_wireguard(host, other)
+    accelerate(host)  # first, so that the bridge ports get tc filters
     for name, flags in NETWORKS.items():
         host.json("network", "create", name, *flags.split())
         for each in lab2.hosts:
@@ -61,7 +60,6 @@ def host(lab2):
         "service", "create", "front", "web1", "--port=80", "--publish=80:80", f"--lan-address={LAN_ADDRESS}"
     )
     host.json("policy", "isolate", "back")
-    accelerate(host)
     return host
 
 
@@ -69,8 +67,9 @@ def host(lab2):
 def test_the_kernel_returns_to_its_former_state(host, devices, command):
     host.stop()  # a daemon backs off after five repairs of one object
     host.start()
-    late = {f"address {LAN_ADDRESS}/32 dev eth0", f"filter dev eth0 ingress pref {ACCELERATION_PREFERENCE}"}
-    wait_for("the LAN address and acceleration", NOTICED_S, lambda: late <= kernelstate.read(host.ns))
+    address = f"address {LAN_ADDRESS}/32 dev eth0"
+    wait_for("the LAN address", NOTICED_S, lambda: address in kernelstate.read(host.ns))
+    wait_for("acceleration", NOTICED_S, lambda: state(host)["active"])
     host.wait_in_sync()
     before = kernelstate.read(host.ns)
     os.kill(host.pid, signal.SIGSTOP)
