@@ -51,6 +51,8 @@ def host(lab2):
     accelerate(host)  # first, so that the bridge ports get tc filters
     for name, flags in NETWORKS.items():
         host.json("network", "create", name, *flags.split())
+        if name == "back":
+            host.json("policy", "isolate", name)
         for each in lab2.hosts:
             each.wait_network(name)
             ns = lab2.container(f"{name}{each.number}")
@@ -59,7 +61,6 @@ def host(lab2):
     host.json(
         "service", "create", "front", "web1", "--port=80", "--publish=80:80", f"--lan-address={LAN_ADDRESS}"
     )
-    host.json("policy", "isolate", "back")
     return host
 
 
