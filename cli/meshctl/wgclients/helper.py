@@ -12,6 +12,7 @@ import re
 import signal
 import socket
 import sys
+import time
 from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -24,6 +25,7 @@ from meshctl.wgclients.launch import is_running, socket_path
 from meshctl.wgclients.router import ClientNamespace, ClientSettings
 
 IDLE_S = 10.0  # an on-demand helper exits after this long without clients or requests
+FIRST_REQUEST_S = 40.0  # a new one waits this long, because the daemon asks only periodically
 REQUEST_S = 10.0
 REQUEST_MAX_BYTES = 1 << 20
 SYSTEMD_SOCKET = 3  # the descriptor that systemd passes: sd_listen_fds(3)
@@ -36,6 +38,12 @@ class ClientNamespaceHelper:
     def __init__(self, daemon: Client) -> None:
         self._daemon = daemon
         self.routers: dict[str, ClientNamespace] = {}
+        self._awaits_daemon_until = time.monotonic() + FIRST_REQUEST_S
+
+    @property
+    def is_needless(self) -> bool:
+        """Whether there are no clients, although the daemon has had the time to name some."""
+        return not self.routers and time.monotonic() >= self._awaits_daemon_until
 
     def answer(self, connection: socket.socket) -> None:
         """Carry out one request. An invalid request changes nothing."""
@@ -60,6 +68,7 @@ class ClientNamespaceHelper:
 
     def serve(self, wanted: Mapping[str, ClientSettings]) -> dict[str, dict[str, Any]]:
         """Serve exactly these clients, and report on each."""
+        self._awaits_daemon_until = 0.0
         self.prune(wanted)
         return {id_: self._connect_client(id_, settings) for id_, settings in wanted.items()}
 
@@ -116,7 +125,7 @@ def run(api_socket: str, *, on_demand: bool) -> None:
                     connection, _ = listener.accept()
                 except TimeoutError:
                     helper.prune(helper.routers)  # the daemon may have cut a client off and then stopped
-                    if not path.exists() or ((on_demand or activated) and not helper.routers):
+                    if not path.exists() or ((on_demand or activated) and helper.is_needless):
                         return
                     continue
                 with connection:
