@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
-from pairs import MESHD, netfilter_modes, processor
+from pairs import MESHD, netfilter_modes, processor, use_ordinary_path
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
@@ -53,6 +53,7 @@ def main() -> None:
         for name in (MESHD, UNGUARDED):
             labs[name] = Lab.up(2, Path(made) / name)
             stack.callback(labs[name].down)
+            use_ordinary_path(labs[name])
         old = stack.enter_context(released_package(labs[UNGUARDED], UNGUARDED))
         for host in labs[UNGUARDED].hosts:
             host.stop()

@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from benchlib import cpu_s
-from pairs import MESHD, Pair, compare, set_netfilter
+from pairs import MESHD, Pair, compare, set_netfilter, use_ordinary_path
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
@@ -55,6 +55,7 @@ def main() -> None:
         lab = Lab.up(2, Path(made) / "lab")
         pairs = {}
         try:
+            use_ordinary_path(lab)
             set_netfilter(lab, on=True)
             lab.hosts[0].json("network", "create", "blue")
             lab.hosts[1].wait_network("blue")

@@ -29,7 +29,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchlib import show
-from pairs import netfilter_modes
+from pairs import netfilter_modes, use_ordinary_path
 
 from meshctl.client import Client
 from meshctl.commands.attach import attach_namespace, remove_endpoint
@@ -54,6 +54,7 @@ def cluster(folder, hosts):
     """Yield a lab with the network "blue"."""
     lab = Lab.up(hosts, Path(tempfile.mkdtemp(dir=folder)) / "lab")
     try:
+        use_ordinary_path(lab)
         lab.hosts[0].json("network", "create", "blue", "--subnet", "10.77.0.0/16")
         for host in lab.hosts:
             host.wait_network("blue")

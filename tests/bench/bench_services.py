@@ -40,7 +40,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchlib import Unix, cpu_us, show
-from pairs import netfilter_modes
+from pairs import netfilter_modes, use_ordinary_path
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
@@ -99,6 +99,7 @@ class Site:
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="meshd-bench-")))
         self.lab = Lab.up(hosts, self.folder / "lab")
         stack.callback(self.lab.down)
+        use_ordinary_path(self.lab)
         self.hosts, self._stack, self._numbers = self.lab.hosts, stack, itertools.count(1)
         self.network("blue", "--subnet", "10.80.0.0/16")
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
+from tests.support.acceleration import accelerate
 
 ROUNDS = 15
 SECONDS = 1
@@ -148,6 +149,12 @@ def print_ruleset(what: str, namespace: str) -> None:
     listing = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     tables = re.findall(r"^table (\w+ \S+)", listing, re.MULTILINE)
     print(f"{what}: {len(listing.splitlines())} lines of nftables in {', '.join(tables)}")
+
+
+def use_ordinary_path(lab: Lab) -> None:
+    """Turn acceleration off, for a benchmark of the rules that accelerated packets would skip."""
+    for host in lab.hosts:
+        accelerate(host, on=False)
 
 
 def br_netfilter(namespaces: Sequence[str], *, on: bool) -> bool:
