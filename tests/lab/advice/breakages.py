@@ -110,7 +110,7 @@ DUPLICATE = Breakage(
 def diverted(where, device, way, match, verdict):
     """A tc filter that redirects packets, which leaves no drop count."""
     rule = f"{way} protocol ip u32 match ip {match} action mirred egress redirect dev lo"
-    script = f"{where}: tc qdisc add dev {device} clsact\n{where}: tc filter add dev {device} {rule}"
+    script = f"{where}: tc qdisc replace dev {device} clsact\n{where}: tc filter add dev {device} {rule}"
     return Breakage(script, f"{where}: tc qdisc del dev {device} clsact", verdict)
 
 
@@ -278,7 +278,7 @@ ON_HOSTS = {
     "port's qdisc": qdisc("host2", "{db_port}", "pfifo limit 0", r"\(tc\) on host2's {db_port}"),
     "vxlan's qdisc": qdisc("host1", "{vxlan}", "blackhole", r"\(tc\) on host1's {vxlan}"),
     "port's filter": Breakage(
-        "host1: tc qdisc add dev {web_port} clsact\nhost1: tc filter add dev {web_port} " + DROP_ALL,
+        "host1: tc qdisc replace dev {web_port} clsact\nhost1: tc filter add dev {web_port} " + DROP_ALL,
         "host1: tc qdisc del dev {web_port} clsact", "host1's {web_port} .*a filter of qdisc clsact",
     ),
     "rate limit": qdisc("host1", "{vxlan}", "tbf rate 1kbit burst 1600 limit 100", r"\(tc\) on host1's {vxlan}"),

@@ -30,7 +30,7 @@ def test_a_service_is_proved_on_the_clients_host(site):
 
 
 def test_a_tc_filter_on_the_servers_port_is_named(site):
-    script = "host2: tc qdisc add dev {db_port} clsact\nhost2: tc filter add dev {db_port} " + DROP_ALL
+    script = "host2: tc qdisc replace dev {db_port} clsact\nhost2: tc filter add dev {db_port} " + DROP_ALL
     with site.broken(Breakage(script, "host2: tc qdisc del dev {db_port} clsact", "")):
         found = site.trace("web {db} --port 80", "host2")
         assert "suspected: a tc filter on host2" in found["verdict"], found
