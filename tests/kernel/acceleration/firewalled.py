@@ -73,7 +73,9 @@ class Firewalled:
             sysctl(host.netns, "ipv6/icmp/ratelimit", 0)
         for family, name in self.foreign_tables():  # the overlay's own stand in for meshd's
             listed = self.netns.run("nft", "list", "table", family, name).stdout
-            self.host.nft(f"delete table {family} {name}\n" + listed.replace(name, f"{names.MARK}_{name}", 1))
+            self.host.nft(
+                f"delete table {family} {name}\n" + listed.replace(name, f"{names.MARK}_acceleration", 1)
+            )
         self.unfiltered = self.run("off", pause_s=0.02)
 
     def foreign_tables(self):

@@ -126,6 +126,7 @@ RULESETS = {chain("forward", rules): expected for rules, expected in FORWARD_RUL
     chain("forward", "policy drop; goto d; accept", more="chain d {}"): "blue red",
     chain("forward", "drop", family="ip6"): "blue",
     chain("forward", "drop").replace("inet t", "inet meshd_policy"): "",
+    chain("forward", "drop").replace("inet t", "inet meshd-4790_policy"): "",
     chain("output", "ct state invalid drop"): "",
     chain("output", "ct state invalid drop").replace("priority 0", "priority raw"): "tunnel",
     chain("prerouting", "notrack"): ALL,
