@@ -26,9 +26,9 @@ def accelerate(host, *, on=True):
 
     def done():
         now = state(host)
-        if now["automatic"] != (on == "auto"):
+        if now["automatic"]:
             return False
-        assert on == "auto" or now["problem"] in ("", "starting"), now["problem"]
+        assert now["problem"] in ("", "starting"), now["problem"]
         return now["active"] if on else not now["enabled"]
 
     wait_for(f"acceleration on {host.name} is {'active' if on else 'off'}", START_S, done)

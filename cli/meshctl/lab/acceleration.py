@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -67,6 +68,7 @@ class DescriptorStore:
                     if {*info.read_text().splitlines()} >= _YOUNG_MAP:
                         copy = ctypes.CDLL(None).syscall(_PIDFD_GETFD, process.fileno(), int(info.name), 0)
                         self._map = FileIO(copy)
+                        weakref.finalize(self, self._map.close)
 
     @contextmanager
     def passing(self, manager: Manager, package: Path | None) -> Iterator[Manager]:

@@ -32,16 +32,19 @@ class Attachments:
         self._examined: set[int] = set()  # the devices that ``attach`` has accepted, or is examining
         self._results: dict[int, tuple[Role, str]] = {}  # of ``attach``, since ``forget_results``
 
-    def attach(self, device: int, role: Role) -> str:
-        """Attach a program to a device, unless it is there. Return why the device cannot be used, or ""."""
+    def attach(self, device: int, role: Role, *, chained: bool = False) -> str:
+        """Attach a program to a device, unless it is there. Return why the device cannot be used, or "".
+
+        ``chained`` means that other CNI plugins may yet add a qdisc, for which ours would leave no room.
+        """
         if device not in self._results:
             self._examined.add(device)  # first, so that no change after the examination is missed
-            self._results[device] = (role, self._attach(device, role))
+            self._results[device] = (role, self._attach(device, role, chained=chained))
             if self._results[device][1]:
                 self._examined.discard(device)
         return self._results[device][1]
 
-    def _attach(self, device: int, role: Role) -> str:
+    def _attach(self, device: int, role: Role, *, chained: bool) -> str:
         seen = filters.read_ingress_state(self._netlink, device, self._vxlan_port)
         # Another program could hide one direction of a flow from ours, or miss the packets that ours takes.
         if seen.foreign or self._has_foreign_tcx_program(device, role):
@@ -51,18 +54,21 @@ class Attachments:
         if device in self._links or (seen.attached and device in self._filters):
             return ""
         self._filters.discard(device)
-        if tcx.is_supported() and (role != "port" or not (seen.has_qdisc or self._is_idle(device))):
+        takes_filter = role == "port" and (seen.has_qdisc or self._may_add_qdisc(device, chained=chained))
+        if tcx.is_supported() and not takes_filter:
             if role != "port" or len(self._links) < LINKS_MAX:
                 if (descriptor := tcx.attach(self._maps.program(role), device)) is not None:
                     self._links[device] = descriptor
                 return ""
             if self._unnoticed:
-                return plan.OLDER_PORT
+                return plan.NO_LINK
         filters.attach(self._netlink, device, self._maps.program(role), self._vxlan_port)
         self._filters.add(device)
         return ""
 
-    def _is_idle(self, device: int) -> bool:
+    def _may_add_qdisc(self, device: int, *, chained: bool) -> bool:
+        if chained and self._unnoticed:
+            return False
         found = linkdump.read_device(self._netlink, "", device)
         return found is None or not found.flags & linkdump.IFF_LOWER_UP
 

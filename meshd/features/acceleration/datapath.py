@@ -290,7 +290,7 @@ class Datapath:
                 continue
             obstacle = plan.TC if entry.vni in unusable else ""
             if not (obstacle or entry.vtep):
-                obstacle = self.attachments.attach(index, "port")
+                obstacle = self.attachments.attach(index, "port", chained=entry.chained)
             if not obstacle:
                 self._written[id_] = [Address(entry.vni, ip) for ip in entry.ips]
                 fresh |= dict.fromkeys(

@@ -9,6 +9,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, START_S, wait_for
 from meshd.features.acceleration import loader
+from tests.lab.cnitools import Runtime
 from tests.lab.labtools import released_package
 from tests.support.acceleration import (
     TRIPS,
@@ -122,6 +123,18 @@ def test_short_connections_skip_the_bridge_and_flows_lists_them(hosts, ends, sta
     assert counts == {"8000/tcp": (0, 2 * TRIPS, 0), "5432/tcp": (2, 0, 0), "5433/tcp": (0, 0, 1)}
 
 
+def test_a_cni_container_is_accelerated_without_a_qdisc(lab2, hosts, overlay, ends, stack):
+    """Later plugins, such as ``bandwidth``, add their own."""
+    one, db = hosts[0], ends[1]
+    runtime, ns = Runtime(one, overlay), lab2.container("chained")
+    before = ok(one, "tc", "qdisc", "show").count("clsact")
+    runtime.add("c1", f"/run/netns/{ns}")
+    stack.callback(runtime.delete, "c1")
+    assert ok(one, "tc", "qdisc", "show").count("clsact") == before
+    flow = stack.enter_context(connect(ns, db.v4, 8000))
+    assert is_fast(one, flow)
+
+
 def end_isolations(host, network):
     listed = host.json("policy", "ls", "--network", network)
     host.json("policy", "rm", *(each["id"] for each in listed if not each.get("ports")))
@@ -231,7 +244,8 @@ def test_a_stateful_rule_spares_older_connections_after(hosts, ends, stack, even
     wait_until_moved(two)
     if event == "off":
         accelerate(two, on=False)
-        stack.callback(accelerate, two, on="auto")
+        stack.callback(two.json, "reload")
+        stack.callback(ok, two, "sed", "-i", r"/^\[acceleration\]/,/^enabled/d", "/etc/meshd/meshd.toml")
     elif event == "restart":
         two.stop()
     rules = "ct state established accept; meta l4proto tcp reject with tcp reset"
