@@ -78,6 +78,20 @@ async def test_narrow_path_always_gets_a_route_but_limits_only_the_networks_in_u
     assert paths.ruleset.key("limited", forwarding_source_mac(other.me)) in paths.ruleset.wanted()
 
 
+@pytest.mark.parametrize(("encrypted", "clamped"), [("no", False), ("yes", True)])
+async def test_narrow_path_through_nat_limits_only_encrypted_networks(encrypted, clamped):
+    host, home = World(2).hosts
+    host.kernel.tunnel_routes = SimpleNamespace(learned=lambda *_: {}, copies=lambda *_: [])
+    host.kernel.second_pass = lambda *_: None
+    blue = await create_network(host, NetworkRequest("blue", options={"encrypted": encrypted}))
+    host.networks_in_use = lambda: {blue.id}
+    host.node.routes.topology = NatTopology(True, indirect=frozenset({home.me}))
+    host.node.paths[home.me] = MeasuredPath(home.me, 1400, 1500)
+    paths = PathMtuAdjuster(host, ServiceIndex())
+    await paths.look()
+    assert (paths.ruleset.key("mss4", forwarding_source_mac(home.me)) in paths.ruleset.wanted()) == clamped
+
+
 async def test_host_without_containers_keeps_a_route_until_the_path_is_measured_as_wide():
     host, other = World(2).hosts
     host.kernel.tunnel_routes = SimpleNamespace(copies=lambda *_: [])
