@@ -20,6 +20,7 @@ from meshd.core.state.networks.subnets import parse_subnets
 from meshd.errors import Conflict, MeshdError
 from meshd.features.networks import networks, update
 from meshd.features.networks.grant_requests import GrantRequests
+from meshd.features.networks.sites import plain_overlay_sites
 from meshd.model import Item, Network, NetworkId, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -125,7 +126,7 @@ def lost_fields_from_request(cluster: Cluster, item: Item, request: NetworkReque
     others = NetworkResourceIndex(each for each in cluster.claims.items() if each[0] != item.id)
     planned = plan_network(
         request, item.id, creator=cluster.me, created_ms=0, networks=others, hosts=cluster.hosts,
-        pools=cluster.settings.pools, secret=cluster.secret,
+        pools=cluster.settings.pools, secret=cluster.secret, sites=plain_overlay_sites(cluster),
     )  # fmt: skip
     options = {key: value for key, value in request.options.items() if key != encrypted.OPTION}
     told = {

@@ -18,6 +18,7 @@ from meshd.core.state.networks.request import ID, KIND_OF_DRIVER, NetworkRequest
 from meshd.core.swim.members import State
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.networks import cleartext, defaults, encryption, overlaps, vxlans
+from meshd.features.networks.sites import plain_overlay_sites
 from meshd.model import ID_BYTES, HostId, Item, Kind, Network, NetworkId, Version, text_first, text_id
 from meshd.system.agent.alarms import ActiveAlarms
 from meshd.system.agent.cluster import Cluster
@@ -258,7 +259,7 @@ async def settings_from_request(
     network = plan_network(
         request, network_id, creator=cluster.me, created_ms=cluster.clock.wall_ms(), networks=claims,
         hosts=hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
-        vnis=vnis, routers=routers, encrypt_by_default=bool(reason),
+        vnis=vnis, routers=routers, encrypt_by_default=bool(reason), sites=plain_overlay_sites(cluster),
     )  # fmt: skip
     check_ip_range(network, request.ip_range)
     await encryption.require_wireguard_support(cluster, network, reason)

@@ -1,7 +1,7 @@
 """Chooses a network's VNI, and its MTU from the underlay MTUs that the hosts report."""
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from meshd import config
@@ -61,6 +61,15 @@ def _mtu_available(driver: str, facts: HostFacts, *, encrypted: bool) -> tuple[i
     return facts.underlay_mtu - overhead, why
 
 
+def _least_mtu_available(driver: str, hosts: Iterable[HostFacts], *, encrypted: bool) -> tuple[int, str]:
+    """Return ``_mtu_available`` for the host with the narrowest known underlay."""
+    usual = overlay_overhead(config.MTU_DEFAULT, bytes(4), encrypted=encrypted) if driver == "overlay" else 0
+    return min(
+        (_mtu_available(driver, facts, encrypted=encrypted) for facts in hosts if facts.underlay_mtu),
+        default=(config.MTU_DEFAULT - usual, f"an underlay of {config.MTU_DEFAULT} bytes is assumed"),
+    )
+
+
 def is_too_large_for_wireguard(mtu: int, hosts: Iterable[HostFacts]) -> bool:
     """Return whether an encrypted overlay's largest packets exceed the underlay MTU of one of the hosts."""
     known = (facts for facts in hosts if facts.underlay_mtu)
@@ -75,6 +84,7 @@ def choose_mtu(
     creator: HostId,
     hosts: Mapping[HostId, HostFacts],
     encrypted: bool = False,
+    sites: Sequence[Collection[HostId]] = (),
 ) -> int:
     """Choose the MTU for a network's containers. Raises BadRequest if it is too large or too small.
 
@@ -83,6 +93,9 @@ def choose_mtu(
     is allowed there, because traffic may stay on the bridge. Hosts whose underlay MTU is unknown (0) are
     ignored.
 
+    A plain overlay does not cross NAT, so only the hosts in ``sites`` limit it, if any are given. Each site
+    is a group of hosts that may use the overlay. The default fits all sites, and a ``wanted`` MTU any one.
+
     An encrypted overlay gets jumbo frames only if they are ``wanted``, because a host may join it later
     across the internet, and a network's MTU never changes. It may have any ``wanted`` MTU that a plain
     overlay may have, as it does if it is encrypted while in use.
@@ -90,14 +103,12 @@ def choose_mtu(
     told = hosts.values() if driver == "overlay" else [hosts[creator]] if creator in hosts else []
     if encrypted and wanted and is_too_large_for_wireguard(wanted, told):
         with suppress(BadRequest):
-            return choose_mtu(driver, wanted, ipv6=ipv6, creator=creator, hosts=hosts)
-    rooms = [_mtu_available(driver, facts, encrypted=encrypted) for facts in told if facts.underlay_mtu]
-    usual = overlay_overhead(config.MTU_DEFAULT, bytes(4), encrypted=encrypted)
-    overhead = usual if driver == "overlay" else 0
-    room, why = min(
-        rooms,
-        default=(config.MTU_DEFAULT - overhead, f"an underlay of {config.MTU_DEFAULT} bytes is assumed"),
-    )
+            return choose_mtu(driver, wanted, ipv6=ipv6, creator=creator, hosts=hosts, sites=sites)
+    groups: list[Iterable[HostFacts]] = [told]
+    if sites and driver == "overlay" and not encrypted:
+        groups = [[hosts[host] for host in site if host in hosts] for site in sites]
+    rooms = [_least_mtu_available(driver, group, encrypted=encrypted) for group in groups]
+    room, why = min(rooms) if wanted is None else max(rooms)
     least = config.MTU_MIN_V6 if ipv6 else config.MTU_MIN_V4
     needs = f"{'IPv6 (RFC 8200)' if ipv6 else 'IPv4 (RFC 791)'} needs {least}"
     if room < least and (wanted is None or driver == "overlay"):
@@ -105,8 +116,9 @@ def choose_mtu(
         raise BadRequest(
             f"mtu {room} is too small: {needs}, but {why}", _raise_mtu_hint(driver, lacking, ipv6=ipv6)
         )
-    default = room
+    default, _ = min(rooms)
     if encrypted:
+        usual = overlay_overhead(config.MTU_DEFAULT, bytes(4), encrypted=True)
         overheads = (
             overlay_overhead(config.MTU_DEFAULT, facts.vtep, encrypted=True)
             for facts in told

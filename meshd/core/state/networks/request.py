@@ -1,7 +1,7 @@
 """Validates a request to create a network, and chooses the values that it leaves open."""
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -165,6 +165,7 @@ def plan_network(
     vnis: Mapping[int, str] | None = None,
     routers: Sequence[Ip] = (),
     encrypt_by_default: bool = False,
+    sites: Sequence[Collection[HostId]] = (),
 ) -> Network:
     """Validate ``request`` and return the record of the new network.
 
@@ -172,7 +173,8 @@ def plan_network(
     ``secret`` is the cluster's secret, from which the default IPv6 pool is derived. ``vnis`` describes
     VNIs that something other than a network uses. ``builtin`` is true when the daemon itself creates one of
     BUILTIN_NAMES. A subnet's default gateway is the first of ``routers`` that lies in it.
-    ``encrypt_by_default`` applies to an overlay whose request says nothing about encryption.
+    ``encrypt_by_default`` applies to an overlay whose request says nothing about encryption. ``sites`` are
+    the groups of hosts that limit a plain overlay's MTU (``choose_mtu``).
 
     A request without subnets gets an IPv4 subnet from the pools, and with ``ipv6`` also an IPv6 one. Raises
     BadRequest, Conflict (name, subnet or VNI in use) or Unavailable (pools exhausted).
@@ -199,7 +201,9 @@ def plan_network(
         else:
             clear_text = encrypted.CHOSEN if choice else encrypted.BY_DEFAULT
     tunnel = encrypted.OPTION in options
-    mtu = choose_mtu(request.driver, request.mtu, ipv6=ipv6, creator=creator, hosts=hosts, encrypted=tunnel)
+    mtu = choose_mtu(
+        request.driver, request.mtu, ipv6=ipv6, creator=creator, hosts=hosts, encrypted=tunnel, sites=sites
+    )
     network = Network(
         name=request.name,
         driver=request.driver,

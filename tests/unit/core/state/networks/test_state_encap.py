@@ -87,6 +87,27 @@ def test_network_mtu_derives_from_the_smallest_underlay_mtu(driver, wanted, host
 
 
 @pytest.mark.parametrize(
+    ("creator", "sites", "wanted", "encrypted", "mtu"),
+    [
+        (A, [{A, B}], None, False, 8950),
+        (A, [{A, B}], 8950, False, 8950),
+        (A, [{A, B}], None, True, 1354),
+        (A, [{A, B}], 8950, True, 8950),  # as in the export of a network that was encrypted in use
+        (C, [{C}, {A, B}], None, False, 1442),
+        (C, [{C}, {A, B}], 8950, False, 8950),
+    ],
+)
+def test_host_behind_nat_limits_only_the_default_of_overlays_that_it_may_use(
+    creator, sites, wanted, encrypted, mtu
+):
+    hosts = {A: host("server1", 9000), B: host("server2", 9000), C: host("home", 1492)}
+    chosen = choose_mtu(
+        "overlay", wanted, ipv6=False, creator=creator, hosts=hosts, encrypted=encrypted, sites=sites
+    )
+    assert chosen == mtu
+
+
+@pytest.mark.parametrize(
     ("driver", "wanted", "ipv6", "hosts", "line"),
     [
         (
