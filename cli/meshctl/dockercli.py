@@ -113,6 +113,8 @@ def _differences(present: dict[str, Any], found: dict[str, Any]) -> Iterator[str
         return
     gateways = dict(zip(found["subnets"], found["gateways"], strict=True))
     for pool in present["IPAM"].get("Config") or []:
+        if pool["Subnet"] in found.get("retired", ()):
+            continue  # meshd gives this network's containers addresses in the new subnet
         if pool["Subnet"] not in gateways:
             yield f"{pool['Subnet']} is not a subnet of {found['name']}"
         elif pool.get("Gateway", "") not in ("", gateways[pool["Subnet"]]):
@@ -194,11 +196,12 @@ def network_create_command(found: dict[str, Any], host: str | None, name: str | 
     option = f"network={network}"
     command = _docker_argv(host, "network", "create")
     command += ["--driver", "meshd", "--ipam-driver", "meshd", "--ipam-opt", option, "--opt", option]
-    for cidr, gateway in zip(found["subnets"], found["gateways"], strict=True):
-        command += ["--subnet", cidr, "--gateway", gateway]
-    if any(":" in cidr for cidr in found["subnets"]):
+    subnets = [cidr for cidr in found["subnets"] if cidr not in found.get("retired", ())]
+    for cidr in subnets:
+        command += ["--subnet", cidr, "--gateway", found["gateways"][found["subnets"].index(cidr)]]
+    if any(":" in cidr for cidr in subnets):
         command.append("--ipv6")
-        if all(":" in cidr for cidr in found["subnets"]):
+        if all(":" in cidr for cidr in subnets):
             command.append("--ipv4=false")
     if found["internal"]:
         command.append("--internal")

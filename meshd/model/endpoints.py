@@ -148,6 +148,8 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     # The keys of the endpoint's labels that were copied from its Kubernetes pod.
     pod_labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     search_domains: SearchDomains = ()  # the container's DNS search list, if it has been read
+    # The network's other subnets to which the container has on-link routes. None if that was not recorded.
+    on_link: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)] | None = None
 
 
 class Client(Extensible, frozen=True, array_like=True, gc=False):

@@ -61,6 +61,8 @@ class Network(Extensible, frozen=True, array_like=True):
     clear_text: Annotated[str, msgspec.Meta(max_length=16)] = ""
     # The overlay is encrypted, but its MTU may leave no room for WireGuard (hosts/narrowpaths.py).
     oversized: bool = False
+    # The subnets that give out no more addresses (state/networks/retired.py).
+    retired: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=16)] = ()
 
 
 class Removed(Extensible, frozen=True, array_like=True, gc=False):

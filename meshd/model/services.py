@@ -51,6 +51,9 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     seen: Seen = ()
     # The addresses on the hosts' LAN that one host at a time answers for (lanaddress/), sorted.
     lan_addresses: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+    # The index and the addresses that the service had before it left a retired subnet.
+    former_index: U64 = 0
+    former_ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=2)] = ()
 
 
 class LanClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -1,7 +1,7 @@
 """Operations on a host in memory (world.py), called with the objects of that host's features."""
 
 from meshd.features.hosts import leave
-from meshd.features.networks import ensure, update
+from meshd.features.networks import ensure, networks, update
 from meshd.features.services import drain
 
 
@@ -10,7 +10,8 @@ async def ensure_network(host, request):
 
 
 async def update_network(host, network, wanted):
-    return await update.update_network(host, host.features.networks.grant_requests, network, wanted)
+    await update.update_network(host, host.features.networks.grant_requests, network, wanted)
+    return networks.find_by_name_or_id(host, network)
 
 
 async def set_draining(host, endpoint, *, draining):

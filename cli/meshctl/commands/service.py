@@ -178,6 +178,18 @@ def update(invocation: Invocation, /, name: str, offline: str | None, **given: A
 
 
 @service.command()
+@click.argument("name", type=WORD)
+@click.pass_obj
+def move(invocation: Invocation, name: str) -> None:
+    """Move the service NAME out of a retired subnet.
+
+    The service gets a new address. The old one keeps working until nothing else is left in that subnet, so
+    move a service before you restart its callers.
+    """
+    _print_service(invocation, invocation.client.for_all_hosts().post("services", "move", name)[1])
+
+
+@service.command()
 @batch.names_argument("names", WORD)
 @offline_option
 @click.pass_context

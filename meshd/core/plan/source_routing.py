@@ -33,6 +33,7 @@ from meshd.core.plan.publish import parse_skipping_unknown
 from meshd.core.plan.reserved_numbers import CONTAINER_RULE_PRIORITIES, FIRST_CONTAINER_TABLE
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.core.state.networks.request import option_value
+from meshd.core.state.networks.retired import active_subnets, is_retired
 from meshd.model import Endpoint, Network, text_ip
 
 QUERIES, SERVERS, SPECIFIC, OWN = CONTAINER_RULE_PRIORITIES
@@ -106,7 +107,10 @@ def source_routes(
     mine = {4 if len(ip) == 4 else 6: text_ip(ip) for ip in endpoint.ips}
     outward = dict(gateways)
     for version, source in sorted(mine.items()):
-        prefixes = [subnet.cidr for subnet in network.subnets if (":" in subnet.cidr) == (version == 6)]
+        subnets = network.subnets
+        if version in outward and not is_retired(network, source):
+            subnets = active_subnets(network)  # a retired subnet's addresses may soon be outside ones
+        prefixes = [subnet.cidr for subnet in subnets if (":" in subnet.cidr) == (version == 6)]
         to_neighbours = [Rule(SERVERS, table, source, specific=True)] if shared else []
         if version not in outward:
             if shared:  # route only the network's own subnets, which needs no gateway

@@ -24,7 +24,7 @@ from meshd.features.monitor.prober import DataPathProber
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.nftables.tables import PolicyTables
 from meshd.model import Endpoint, Kind
-from meshd.system.agent import notify, reports
+from meshd.system.agent import notify
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.http.exchange import NDJSON, Response
@@ -284,7 +284,6 @@ class AccelerationFeature(Feature):
             },
             on_event={
                 Reloaded: accelerator.on_settings_reload,
-                reports.SubnetsChanged: accelerator.on_addresses,
             },
             tasks=[accelerator.run],
             on_stop=[accelerator.stop],

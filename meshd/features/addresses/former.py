@@ -6,6 +6,7 @@ It reserves nothing: other endpoints can get the address, but get it last (state
 
 import hashlib
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from ipaddress import ip_address, ip_network
 
 import msgspec
 import structlog
@@ -14,6 +15,7 @@ from meshd.core.state import compose
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.indexed import IndexedDict
+from meshd.core.state.networks.prefixes import find_overlap
 from meshd.core.state.readiness import Health
 from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, Unavailable
@@ -163,6 +165,25 @@ async def reserve_former_address(
                 log.info("former address not available", container=former.container.name, error=error.what)
                 break
     return None
+
+
+def check_not_newly_retired(
+    tables: Tables, formers: FormerAddresses, layout: AddressLayout, ips: Sequence[bytes]
+) -> None:
+    """Raise BadRequest if a container asks for a retired address, unless it was a fixed one on this host.
+
+    Without that exception, a reboot during a move would stop the containers that have a fixed address.
+    """
+    for ip in filter(layout.is_retired, ips):
+        had = (each for each in formers.values() if each.network == layout.network and ip in each.ips)
+        if all(each.container.automatic for each in had) or is_reused(tables, layout.network, ip):
+            layout.check_not_retired([ip])
+
+
+def is_reused(tables: Tables, network: NetworkId, ip: bytes) -> bool:
+    """Return whether an address is in a vacated subnet that another network has taken."""
+    is_own = any(ip_address(ip) in ip_network(each.cidr) for each in tables.networks[network].subnets)
+    return not is_own and find_overlap(ip_network(ip), tables.claims.prefixes()) is not None
 
 
 def is_auto_assignable(layout: AddressLayout, index: int) -> bool:

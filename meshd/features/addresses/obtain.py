@@ -17,6 +17,7 @@ from meshd.core.state.addresses.allocation import (
     free_space_by_owner,
 )
 from meshd.core.state.addresses.layout import AddressLayout, IndexSpace, Prefix
+from meshd.core.state.networks.retired import is_retired
 from meshd.errors import AddressInUse, BadRequest, Conflict, OldVersion, Unavailable
 from meshd.features.addresses.context import AddressContext
 from meshd.features.networks.grant_requests import OwnerTimeout, TransferRefusal
@@ -60,8 +61,13 @@ async def reserve_index(recipient: AddressRecipient, want: int | None = None) ->
         if space is None:
             raise ValueError("the index is not in this network")
         return await reserve_exact_index(recipient, space, want)
+    if not (spaces := recipient.layout.active_spaces):
+        raise Unavailable(
+            f"all subnets of network {recipient.layout.name} that this host knows are retired",
+            "retry once this host has synced with the other hosts, or add a subnet (meshctl network update)",
+        )
     errors: list[Unavailable] = []
-    for space in recipient.layout.spaces:
+    for space in spaces:
         try:
             return await _reserve_any(recipient, space)
         except Unavailable as error:
@@ -202,10 +208,13 @@ def _try_reserve(
 
     This function never awaits, so two attaches cannot get the same index. It also checks on every call that
     allocation is still allowed: while the caller waited, this host may have learnt that its state is
-    outdated.
+    outdated, or that the subnet is retired.
     """
     cluster = recipient.cluster
     check_allocation_enabled(cluster.alarms)
+    known = cluster.networks.get(recipient.network.id)
+    if want is None and known is not None and any(is_retired(known, ip) for ip in space.ips(space.start)):
+        raise Unavailable(f"the subnet of network {space.name} has just been retired", "try again")
     book = grant_book_for(cluster, recipient.network, recipient.layout)
     try:
         index = choose_address_index(

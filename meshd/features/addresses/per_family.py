@@ -50,7 +50,7 @@ async def allocate(
     for ip in requested:
         _check_address_available(recipient, ip)
     shared_index = layout.common_index_of_ips(requested)
-    address_lengths = {subnet.prefix.max_prefixlen // 8 for subnet in layout.subnets}
+    address_lengths = {prefix.max_prefixlen // 8 for prefix in layout.active_prefixes}
     missing_lengths = address_lengths - {len(ip) for ip in requested}
     pair_index: int | None = None
     addresses = list(requested)
@@ -69,7 +69,7 @@ async def allocate(
             else:
                 await reserve_one_family(recipient, ip)
             _mark_reserved(recipient, ip)
-        if missing_lengths and not (alone and requested):
+        if not requested or (missing_lengths and not alone):
             pair_index, free_ips = await _reserve_any(recipient, missing_lengths)
             if pair_index is not None and not requested:
                 return Allocation(pair_index, free_ips)

@@ -21,6 +21,7 @@ from meshd.core.plan import names, recovered
 from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.objects import Link
 from meshd.core.plan.recovered import RunningEndpoint
+from meshd.core.state.networks.retired import all_subnets
 from meshd.features.endpoints import originals
 from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.adoption_alarms import ADOPTING, raise_adopting_alarm, update_lost_record_alarms
@@ -165,7 +166,7 @@ def _lacks_subnet(network: Network, found: RunningEndpoint) -> bool:
     if found.parent_index or not found.ips:  # on a LAN, a container may have given itself any address
         return False
     return not any(
-        ip_address(ip) in ip_network(subnet.cidr) for ip in found.ips for subnet in network.subnets
+        ip_address(ip) in ip_network(subnet.cidr) for ip in found.ips for subnet in all_subnets(network)
     )
 
 

@@ -17,6 +17,7 @@ import structlog
 import trio
 
 from meshd.core.plan import lanroutes, names
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_reserving
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import Allocation, address_reuse_key, tombstone_index
 from meshd.core.state.attachments import namespace_and_ifname
@@ -27,7 +28,7 @@ from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.features.addresses import former, per_family, space
 from meshd.features.addresses.former import FormerAddresses
 from meshd.features.addresses.obtain import AddressRecipient
-from meshd.features.endpoints import firstsync, hostaccess, inherited, lan, publish
+from meshd.features.endpoints import firstsync, hostaccess, inherited, interface, lan, publish
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import write_endpoint_tombstones
 from meshd.features.endpoints.kernel_errors import (
@@ -54,6 +55,7 @@ from meshd.system.kernel.devices.links import VethPeerSpec
 
 log = structlog.get_logger("meshd.attach")
 
+CONTAINER_KINDS = (EndpointKind.CONTAINER, EndpointKind.DOCKER)
 OTHER_MAC = "choose another MAC address, or omit --mac"
 
 
@@ -166,6 +168,8 @@ async def _reserve_resources(
     warnings = await publish.check(cluster, network, checked.published, checked.own_sockets)
     warnings += encryption.plain_overlay_warnings(cluster, network.id, facts)
     ips = layout.parse_requested_ips(checked.request.ips)
+    if reservation is None and kind_reserving(checked.request.ifname) in CONTAINER_KINDS:
+        former.check_not_newly_retired(cluster, ctx.former_addresses, layout, ips)
     mac = checked.mac
     uplink = None
     if mac is not None:
@@ -267,6 +271,7 @@ def _build_records(
         link=checked.link,
         pod_uid=checked.pod_uid,
     )
+    facts = networks.settings_from_record(network)
     peer_if = request.ifname if request.netns.cookie == HOST_NETNS else names.peer(id_)
     attachment = Attachment(
         boot_id=cluster.boot_id,
@@ -283,8 +288,8 @@ def _build_records(
         search_domains=request.search_domains,
         container=checked.requester.container,
         pod_labels=checked.pod_labels,
+        on_link=interface.on_link_subnets(facts, endpoint),
     )
-    facts = networks.settings_from_record(network)
     warnings = reserved.warnings
     if uplink is not None:
         endpoint = inherited.with_parent_values(endpoint, facts, uplink.parent)

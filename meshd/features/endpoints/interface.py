@@ -1,6 +1,6 @@
 """Describes how a container's interface must be configured: its addresses, routes and name server."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from ipaddress import ip_address, ip_network
 
 import msgspec
@@ -9,7 +9,9 @@ from meshd.core.plan.firewall_elements import link_local_from_mac
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.plan.source_routing import Way, has_default_route
 from meshd.core.state.addresses.layout import cache_per_network
+from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.networks.lan import LAN_DRIVERS, ROUTED_MODES, mode_of
+from meshd.core.state.networks.retired import active_subnets, all_subnets
 from meshd.model import Endpoint, Network, text_ip
 
 
@@ -52,7 +54,38 @@ class PlumbShape(msgspec.Struct, frozen=True):
     link_local: str = ""
 
 
+FIRST_IFNAME = "eth0"  # both `meshctl attach` and CNI give this interface the default route
+
 _prefix = cache_per_network(ip_network)
+
+
+def is_primary(network: Network, endpoint: Endpoint) -> bool:
+    """Return whether a container's default route leads to its host through this endpoint.
+
+    Docker's containers never count, because Docker does not say which network it chooses.
+    """
+    is_first = endpoint.ifname in (FIRST_IFNAME, GUEST_IFNAME)
+    return is_first and has_default_route(network) and network.driver not in LAN_DRIVERS
+
+
+def on_link_subnets(network: Network, endpoint: Endpoint) -> tuple[str, ...]:
+    """Return the network's other subnets to which a container gets an on-link route.
+
+    If possible, it reaches a retired subnet by its default route, which stays right after that is vacated.
+    """
+    subnets = active_subnets(network) if is_primary(network, endpoint) else network.subnets
+    return _not_connected([subnet.cidr for subnet in subnets], endpoint)
+
+
+def _not_connected(texts: Iterable[str], endpoint: Endpoint) -> tuple[str, ...]:
+    """Return the prefixes that are in an endpoint's IP families, but contain none of its addresses."""
+    mine = [ip_address(ip) for ip in endpoint.ips]
+    served = {ip.version for ip in mine}
+    return tuple(
+        str(prefix)
+        for prefix in map(_prefix, texts)
+        if prefix.version in served and not any(ip in prefix for ip in mine)
+    )
 
 
 def on_link_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
@@ -60,16 +93,10 @@ def on_link_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
 
     The name server needs a route only if the network provides no default route.
     """
-    of = [_prefix(subnet.cidr) for subnet in network.subnets]
+    prefixes = on_link_subnets(network, endpoint)
     if network.driver not in LAN_DRIVERS and not has_default_route(network):
-        of += map(_prefix, NAME_SERVERS)
-    mine = [ip_address(ip) for ip in endpoint.ips]
-    served = {ip.version for ip in mine}
-    return [
-        RouteShape(str(prefix), None)
-        for prefix in of
-        if prefix.version in served and not any(ip in prefix for ip in mine)
-    ]
+        prefixes += _not_connected(NAME_SERVERS, endpoint)
+    return [RouteShape(prefix, None) for prefix in prefixes]
 
 
 def default_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
@@ -112,7 +139,7 @@ def _default_routes_via(network: Network, endpoint: Endpoint) -> list[RouteShape
     mine = [ip_address(ip) for ip in endpoint.ips]
     return [
         RouteShape("default", subnet.gateway)
-        for subnet in network.subnets
+        for subnet in all_subnets(network)
         if any(ip in _prefix(subnet.cidr) for ip in mine)
     ]
 

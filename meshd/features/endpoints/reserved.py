@@ -54,11 +54,16 @@ async def reserve_address(
         return both
     facts = networks.settings_from_record(network)
     networks.check_takes_endpoints(cluster, facts)
+    layout = AddressLayout.of(network)
+    if want is not None:
+        former.check_not_newly_retired(cluster, ctx.former_addresses, layout, [want])
+    if within is not None and layout.is_retired(within.network_address.packed):
+        within = None  # Docker's --ip-range is part of the subnet that the network is leaving
     requester = await identify() if identify is not None and want is None else RequestingContainer()
     to = AddressRecipient(
         ctx.address_ctx,
         network,
-        _single_family_layout(AddressLayout.of(network), subnet),
+        _single_family_layout(layout, subnet),
         fresh_endpoint_id(cluster),
     )
 
@@ -146,7 +151,7 @@ async def pop_reservation(
     if not found:
         return None
     (first, *others), layout = found, AddressLayout.of(network)
-    families = {subnet.prefix.version for subnet in layout.subnets}
+    families = {prefix.version for prefix in layout.active_prefixes}
     if {*ips} <= {*first.allocation.ips} and len(first.allocation.ips) == len(families):
         return first
     mine = frozenset(reserved.endpoint for reserved in found)

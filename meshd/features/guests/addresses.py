@@ -132,6 +132,7 @@ class GuestAddresses(IndexedDict[bytes, GuestAddress]):
         last = self._last_addresses(recipient.network.id, guest)
         warnings = []
         if not restored:
+            layout.check_not_retired([ip for ip in requested if ip not in last])
             if last[1:] and len(last[1]) not in lengths:
                 ipv6 = text_ip(last[1])
                 warnings.append(

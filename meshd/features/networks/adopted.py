@@ -16,6 +16,7 @@ from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encap import is_too_large_for_wireguard
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest, plan_network
+from meshd.core.state.networks.retired import all_subnets
 from meshd.core.state.networks.subnets import parse_subnets
 from meshd.errors import Conflict, MeshdError
 from meshd.features.networks import networks, update
@@ -74,7 +75,7 @@ async def _add_kernel_subnets(
     cluster: Cluster, grant_requests: GrantRequests, id_: NetworkId, found: Network
 ) -> None:
     """Add to a network's record the subnets that only the kernel has. No other host may know the network."""
-    has = {subnet.cidr for subnet in cluster.networks[id_].subnets}
+    has = {subnet.cidr for subnet in all_subnets(cluster.networks[id_])}
     lacking = [subnet for subnet in found.subnets if subnet.cidr not in has]
     families = ([subnet for subnet in lacking if (":" in subnet.cidr) == six] for six in (False, True))
     for pair in zip_longest(*families):

@@ -27,7 +27,10 @@ from meshd.system.process.ondemand import on_demand
 
 def _editable_settings(network: Network) -> dict[str, object] | None:
     labels = {f"label {key}": value for key, value in network.labels.items()}
+    retired = ", ".join(sorted(each.cidr for each in network.retired))
     settings = {"name": network.name, "encrypted": is_encrypted(network), **labels}
+    if retired:
+        settings["retired subnets"] = retired
     return None if network.removing else settings
 
 

@@ -6,11 +6,10 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from meshd import config
+from meshd import config, shell
 from meshd.core.plan import recovered
-from meshd.core.state.addresses.layout import parse_address
+from meshd.core.state.addresses.layout import Prefix, parse_address
 from meshd.core.state.networks import encrypted
-from meshd.core.state.networks.added_subnets import plan_addition
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.lan import (
     LAN_DRIVERS,
@@ -21,8 +20,9 @@ from meshd.core.state.networks.lan import (
     user_options,
 )
 from meshd.core.state.networks.matching import differences, encryption_hint
-from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, check_added_subnets, check_labels
-from meshd.core.state.networks.subnets import choose_gateways, parse_prefix, parse_subnets
+from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, check_labels
+from meshd.core.state.networks.retired import active_subnets, outside_retired
+from meshd.core.state.networks.subnets import choose_gateways, parse_prefix
 from meshd.errors import Conflict
 from meshd.features.apply.output import FALSE, TomlWriter
 from meshd.features.apply.ownership import ObjectKey
@@ -35,6 +35,7 @@ from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.update import (
     Encrypter,
     NetworkUpdate,
+    plan_subnet_update,
     reachable_subnet_adder,
     update_encryption,
     update_network,
@@ -164,6 +165,7 @@ class NetworkSection(Section):
             )
         for update in target.updates:
             words = [f"add subnet {subnet}" for subnet in update.add_subnets]
+            words += (f"retire subnet {subnet}" for subnet in update.retire_subnets)
             words += (f"label {key}={value}" for key, value in update.labels.items())
             words += (f"remove label {key}" for key in update.remove_labels)
             if update.encrypted is not None:
@@ -200,7 +202,9 @@ class NetworkSection(Section):
                 await adopted.restore_name(self._cluster, self._wanted[name])
             for update in target.updates:
                 if update.encrypted is None:
-                    await update_network(self._cluster, self._grants, target.id.hex(), update)
+                    self._run.warnings += await update_network(
+                        self._cluster, self._grants, target.id.hex(), update
+                    )
                 else:
                     self._run.warnings += await update_encryption(
                         self._cluster, self._encrypter, target.id.hex(), update
@@ -251,8 +255,8 @@ def _exported_settings(network: Network) -> dict[str, object]:
     options = user_options(network)
     on_lan = network.driver in LAN_DRIVERS
     # IPv4 first, as in a newly created network.
-    subnets = sorted(network.subnets, key=lambda subnet: ":" in subnet.cidr)
-    ip_range = network.ip_range
+    subnets = sorted(active_subnets(network), key=lambda subnet: ":" in subnet.cidr)
+    ip_range = outside_retired(network, network.ip_range)
     if needs_ip_range(network.driver, network.options.get("mode")):  # up to 0.2.2314, it was optional
         ip_range += subnets_without_range([subnet.cidr for subnet in subnets], ip_range)
     return {
@@ -260,7 +264,7 @@ def _exported_settings(network: Network) -> dict[str, object]:
         "subnets": [subnet.cidr for subnet in subnets],
         "gateways": [subnet.gateway for subnet in subnets],
         "ip_range": ip_range,
-        "exclude": network.exclude,
+        "exclude": outside_retired(network, network.exclude),
         "internal": network.internal,
         "host_access": network.host_access,
         "broadcast": network.broadcast,
@@ -279,20 +283,16 @@ def _needed_updates(network: Network, request: NetworkRequest, *, prune: bool) -
     """Return the updates that make a network match ``request``. Raises Conflict if no update can do so."""
     if network.removing:
         raise Conflict(f"network {network.name} is being removed", "wait until its last endpoint is detached")
-    there = {ipaddress.ip_network(subnet.cidr) for subnet in network.subnets}
-    asked = [*dict.fromkeys(parse_prefix(text, "subnet") for text in request.subnets)]
-    added = [prefix for prefix in asked if prefix not in there]
-    unlisted = {prefix.version for prefix in there.difference(asked)}
-    if any(prefix.version in unlisted for prefix in added):
-        added = []  # the file replaces a subnet, which is not allowed: Conflict is raised below
+    added, retiring = _subnet_changes(network, request)
     gateways = {text: parse_address(text, "gateway ") for text in request.gateways}
     of_added = [text for text, ip in gateways.items() if any(ip in prefix for prefix in added)]
     chosen = choose_gateways(added, of_added)
     # The function ``differences`` ignores subnets that were added after a network's creation. So pass it a
     # copy of the network in which every subnet, including those to be added now, looks like an original one.
-    subnets = [*network.subnets, *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
+    subnets = [*active_subnets(network), *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
     initial = tuple(Subnet(subnet.cidr, subnet.gateway) for subnet in subnets)
-    updated = msgspec.structs.replace(network, subnets=initial, labels=request.labels)
+    retired = (*network.retired, *(each for each in initial if each.cidr in retiring))
+    updated = msgspec.structs.replace(network, subnets=initial, labels=request.labels, retired=retired)
     updates = []
     choice = request.options.get(encrypted.OPTION) if network.driver == "overlay" else None
     if choice == "yes" and (network.clear_text == encrypted.ENDING or not encrypted.is_encrypted(network)):
@@ -304,12 +304,14 @@ def _needed_updates(network: Network, request: NetworkRequest, *, prune: bool) -
         raise Conflict(
             f"network {network.name} exists with other settings: {'; '.join(differing.values())}",
             encryption_hint(updated, request)
-            or "only encryption, labels and added subnets can change: copy the settings from meshctl export",
+            or "only encryption, labels and subnets can change: copy the settings from meshctl export",
         )
-    while added:  # an update takes one subnet of each family
-        some = [*{prefix.version: prefix for prefix in reversed(added)}.values()]
+    while added or retiring:  # an update adds one subnet of each family
+        first = {prefix.version: prefix for prefix in reversed(added)}
+        some = [first[version] for version in sorted(first)]
         given = tuple(str(chosen[prefix]) for prefix in some if chosen[prefix] in gateways.values())
-        updates.append(NetworkUpdate(tuple(map(str, some)), given))
+        updates.append(NetworkUpdate(tuple(map(str, some)), given, retire_subnets=retiring))
+        retiring = ()
         added = [prefix for prefix in added if prefix not in some]
     labels = {key: value for key, value in request.labels.items() if network.labels.get(key) != value}
     dropped = tuple(sorted(network.labels.keys() - request.labels.keys())) if prune else ()
@@ -319,16 +321,38 @@ def _needed_updates(network: Network, request: NetworkRequest, *, prune: bool) -
     return updates
 
 
-def _reserve_added_subnets(tables: Tables, target: NetworkTarget, claims: NetworkResourceIndex) -> None:
-    """Validate the subnets to be added to an existing network, and reserve them in ``claims``."""
+def _subnet_changes(network: Network, request: NetworkRequest) -> tuple[list[Prefix], tuple[str, ...]]:
+    """Return the subnets that a file adds to a network, and those that it retires. Raises Conflict.
+
+    A file need not list the subnets that were added later. But if it omits the first subnet of a family for
+    which it lists others, those replace all that it omits.
+    """
+    there = [ipaddress.ip_network(subnet.cidr) for subnet in active_subnets(network)]
+    asked = [*dict.fromkeys(parse_prefix(text, "subnet") for text in request.subnets)]
+    for subnet in network.retired:
+        if ipaddress.ip_network(subnet.cidr) in asked:  # more likely an old file than a wish to move back
+            command = shell.meshctl("network", "update", network.name, "--add-subnet", subnet.cidr)
+            raise Conflict(
+                f"network {network.name} has retired the subnet {subnet.cidr}",
+                f"list its present subnets ({', '.join(map(str, there))}), or take that one back: {command}",
+            )
+    first = {prefix.version: prefix for prefix in reversed(there)}
+    replaced = {each.version for each in asked if first.get(each.version, each) not in asked}
+    retiring = tuple(str(each) for each in there if each.version in replaced and each not in asked)
+    return [prefix for prefix in asked if prefix not in there], retiring
+
+
+def _reserve_added_subnets(cluster: Cluster, target: NetworkTarget, claims: NetworkResourceIndex) -> None:
+    """Validate the changes to an existing network's subnets, and reserve the added ones in ``claims``."""
     id_ = target.id
     for each in target.updates:
-        if prefixes := parse_subnets(each.add_subnets, "subnet"):
-            if claims[id_].driver != "bridge":
-                reachable_subnet_adder(tables, networks.get_live_network(tables, id_))
-            check_added_subnets(claims[id_], prefixes, claims, tables.hosts, tables.me)
-            opened = plan_addition(id_, claims[id_], prefixes, each.gateways)
-            claims[id_] = msgspec.structs.replace(claims[id_], subnets=claims[id_].subnets + opened)
+        if each.add_subnets and claims[id_].driver != "bridge":
+            reachable_subnet_adder(cluster, networks.get_live_network(cluster, id_))
+        if each.add_subnets or each.retire_subnets:
+            before = claims[id_]
+            after = plan_subnet_update(cluster, id_, before, claims, each)
+            in_use = tuple(dict.fromkeys((*before.subnets, *active_subnets(after))))
+            claims[id_] = msgspec.structs.replace(after, subnets=in_use)
 
 
 def _check_no_endpoints(tables: Tables, target: NetworkTarget) -> None:

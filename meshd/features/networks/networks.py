@@ -197,7 +197,7 @@ def list_address_blocks(tables: Tables, item: Item) -> list[BlockSummary]:
     """List a network's address blocks with their owners and free addresses."""
     layout = AddressLayout.of(item)
     book = grant_book_for(tables, item, layout)
-    return [view for space in layout.spaces for view in summarize_blocks(space, book, tables.usage)]
+    return [view for space in layout.active_spaces for view in summarize_blocks(space, book, tables.usage)]
 
 
 async def create_network(

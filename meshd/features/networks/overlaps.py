@@ -1,11 +1,12 @@
 """Finds this host's routes that overlap a network's subnet, such as that of a newer Docker network.
 
 Such a route diverts the packets that the host routes into the network: its own, those for published ports,
-and all those between containers and a service's backends.
+and all those between containers and a service's backends. If a LAN contains the subnet, the network's own
+route wins, and hides that part of the LAN.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_network
 from typing import NamedTuple
 
@@ -17,14 +18,19 @@ from meshd.config import docker_host_options
 from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.state.addresses.layout import Prefix
 from meshd.core.state.networks import routed
+from meshd.core.state.networks.encrypted import is_encrypted
+from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.pools import cluster_ula_prefix, summarise_routes
 from meshd.core.state.networks.prefixes import parse_used_prefix
-from meshd.model import HostFacts, HostId, Network
+from meshd.core.state.networks.retired import is_retired
+from meshd.features.networks import moves
+from meshd.model import HostFacts, HostId, Network, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.host.underlay import HostRoute
 
 OVERLAP = AlarmKind("subnet-overlap", check="routes")
 ROUTES_MAX = 1024  # the most routes of this host to check a new subnet against; more are summarised
+BROAD_PREFIX = 12  # a prefix this short, such as 10.0.0.0/8, is a cloud's or a VPN's whole range, not a LAN
 _DOCKER_BRIDGE = re.compile(r"br-([0-9a-f]{12})")  # the digits start the id of Docker's network
 
 
@@ -35,39 +41,62 @@ class RouteOverlap(NamedTuple):
     alarm: Alarm
 
 
-def find_overlapping_routes(
-    routes: Iterable[HostRoute], networks: Sequence[Network], docker_socket: str
-) -> Iterator[RouteOverlap]:
-    """Yield the routes that conflict with the networks' subnets.
+class Collision(NamedTuple):
+    """A route, and the subnet of a network that it overlaps."""
 
-    A wider route is harmless, because the network's own route wins, unless Docker masquerades its prefix. A
-    network with ``--opt routed`` is meant to have routes through gateways.
+    route: HostRoute
+    network: NetworkId
+    subnet: Prefix
+
+    @property
+    def diverts(self) -> bool:
+        """Whether the route takes the network's packets. A wider one does only if Docker masquerades it."""
+        is_dockers = bool(_DOCKER_BRIDGE.fullmatch(self.route.device))
+        return self.route.prefix.prefixlen >= self.subnet.prefixlen or is_dockers
+
+
+def find_collisions(routes: Iterable[HostRoute], networks: Mapping[NetworkId, Network]) -> list[Collision]:
+    """List the routes that divert the networks' packets, and the LANs that contain one of their subnets.
+
+    A network with ``--opt routed`` is meant to have routes through gateways, or to be part of a LAN.
     """
-    subnets = [(network, ip_network(subnet.cidr)) for network in networks for subnet in network.subnets]
+    subnets = [(id_, ip_network(each.cidr)) for id_, network in networks.items() for each in network.subnets]
+    found = []
     for route in routes:
-        for network, subnet in subnets:
-            if not route.prefix.overlaps(subnet) or (
-                route.via and routed.routed_address_lengths(network.options)
-            ):
-                continue
-            if route.prefix.prefixlen >= subnet.prefixlen or _DOCKER_BRIDGE.fullmatch(route.device):
-                yield RouteOverlap(route, _overlap_alarm(route, network.name, subnet, docker_socket))
+        for id_, subnet in subnets:
+            if route.prefix.overlaps(subnet):
+                collision = Collision(route, id_, subnet)
+                is_routed = routed.routed_address_lengths(networks[id_].options)
+                is_lan = route.connected and route.prefix.prefixlen > BROAD_PREFIX
+                if (collision.diverts and not (route.via and is_routed)) or (is_lan and not is_routed):
+                    found.append(collision)
+    return found
 
 
-def _overlap_alarm(route: HostRoute, network: str, subnet: Prefix, docker_socket: str) -> Alarm:
+def collision_alarm(cluster: Cluster, collision: Collision) -> Alarm:
+    """Describe a collision, with the ways to end it."""
+    route, id_, subnet = collision
+    network = cluster.networks[id_]
     words = (route.prefix, *(("via", route.via) if route.via else ()), "dev", route.device)
-    what = f"the route {' '.join(map(str, words))} overlaps the subnet {subnet} of network {network}"
-    if not route.connected:
-        return OVERLAP(what, "delete the route", remedy=shell.quote_command("ip", "route", "del", *words))
-    if docker := _DOCKER_BRIDGE.fullmatch(route.device):
+    what = f"the route {' '.join(map(str, words))} overlaps the subnet {subnet} of network {network.name}"
+    if not collision.diverts:
+        what += ", so this host cannot reach that part of the LAN"
+    if route.connected and (docker := _DOCKER_BRIDGE.fullmatch(route.device)):
+        options = docker_host_options(cluster.settings.docker.socket)
         return OVERLAP(
             f"{what}: {route.device} is the bridge of a Docker network",
             "move its containers to another subnet, then remove that Docker network",
-            remedy=shell.quote_command(
-                "docker", *docker_host_options(docker_socket), "network", "rm", docker[1]
-            ),
+            remedy=shell.quote_command("docker", *options, "network", "rm", docker[1]),
         )
-    return OVERLAP(what, f"give {route.device} a subnet outside {subnet}")
+    if is_retired(network, subnet.network_address.packed):
+        inspect = shell.meshctl("network", "inspect", cluster.network_name(id_))
+        return OVERLAP(what, "the subnet is retired; to see what has yet to leave it", remedy=inspect)
+    move = "" if is_kubernetes(network) else moves.move_command(cluster, id_, subnet)
+    if not route.connected:
+        hint = f"move the network with `{move}`, or delete the route" if move else "delete the route"
+        return OVERLAP(what, hint, remedy=shell.quote_command("ip", "route", "del", *words))
+    hint = f"give {route.device} a subnet outside {subnet}"
+    return OVERLAP(what, f"{hint}, or move the network" if move else hint, remedy=move)
 
 
 def locally_used_networks(cluster: Cluster) -> list[Network]:
@@ -75,13 +104,23 @@ def locally_used_networks(cluster: Cluster) -> list[Network]:
     return [cluster.networks[id_] for id_ in sorted(cluster.networks_in_use()) if id_ in cluster.networks]
 
 
-async def read_overlapping_routes(cluster: Cluster, networks: Sequence[Network]) -> list[RouteOverlap]:
-    """Read this host's routes, and return those that conflict with the networks. Raises KernelError."""
-    bridged = [network for network in networks if network.driver in BRIDGED_DRIVERS]
-    socket = cluster.settings.docker.socket
-    return await cluster.reconciler.in_kernel_thread(
-        lambda: [*find_overlapping_routes(cluster.kernel.routes(cluster.mark), bridged, socket)]
+async def _read_collisions(cluster: Cluster, networks: Sequence[Network]) -> list[Collision]:
+    """Read this host's routes, and return those that collide with the networks. Raises KernelError."""
+    bridged = {
+        id_: each
+        for id_, each in cluster.networks.items()
+        if each.driver in BRIDGED_DRIVERS and each in networks
+    }
+    found = await cluster.reconciler.in_kernel_thread(
+        lambda: find_collisions(cluster.kernel.routes(cluster.mark), bridged)
     )
+    return [each for each in found if each.network in cluster.networks]
+
+
+async def read_overlapping_routes(cluster: Cluster, networks: Sequence[Network]) -> list[RouteOverlap]:
+    """Return this host's routes that divert the networks' packets. Raises KernelError."""
+    found = await _read_collisions(cluster, networks)
+    return [RouteOverlap(each.route, collision_alarm(cluster, each)) for each in found if each.diverts]
 
 
 class OverlapWatch:
@@ -100,11 +139,17 @@ class OverlapWatch:
         cluster = self._cluster
         mine = cluster.hosts.get(cluster.me)
         used = locally_used_networks(cluster)
-        if mine is None or ((mine.routes, used) == self._checked and not cluster.alarms.is_active(OVERLAP)):
+        # These have a route here even while they are unused, so they can hide a part of a LAN.
+        idle = [each for each in cluster.networks.values() if each.driver == "bridge" or is_encrypted(each)]
+        if mine is None:
             return
-        found = await read_overlapping_routes(cluster, used) if used else []
-        self._checked = (mine.routes, used)
-        cluster.alarms.update(OVERLAP, found[0].alarm if found else None)
+        if (mine.routes, used, idle) == self._checked and not cluster.alarms.is_active(OVERLAP):
+            return
+        found = await _read_collisions(cluster, [*used, *idle])
+        self._checked = (mine.routes, used, idle)
+        harmful = (each for each in found if not each.diverts or cluster.networks[each.network] in used)
+        first = next(harmful, None)
+        cluster.alarms.update(OVERLAP, collision_alarm(cluster, first) if first else None)
 
 
 async def with_live_routes(cluster: Cluster, subnets: Iterable[str]) -> Mapping[HostId, HostFacts]:

@@ -24,6 +24,7 @@ from meshd.core.state import edits
 from meshd.core.state.edits import ROUND
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.request import BUILTIN_NAMES
+from meshd.core.state.networks.retired import all_subnets
 from meshd.errors import BadRequest, InUse
 from meshd.features.networks import networks
 from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, Version
@@ -116,7 +117,7 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     version = Version(0, now.version.counter // ROUND * ROUND + ROUND + updates, before.version.writer)
     # Subnets that were added later are stored in grants, so keep them out of the network's record.
     added = {subnet for grant in cluster.grants.opened(before.id) for subnet in grant.opens}
-    subnets = tuple(subnet for subnet in before.body.subnets if subnet not in added)
+    subnets = tuple(subnet for subnet in all_subnets(before.body) if subnet not in added)
     merged = isinstance(now.body, Removed) and bool(now.body.into)
     kept = msgspec.structs.replace(before.body, subnets=subnets, removing=before.body.removing or not merged)
     if not kept.removing:  # differ from the record of an earlier version, which sets the mark regardless

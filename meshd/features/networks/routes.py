@@ -58,14 +58,13 @@ async def _update_network(
     call: RequestContext,
     body: update.NetworkUpdate,
 ) -> NetworkDetail:
-    """Encrypt a network, add subnets to it, or change its labels."""
+    """Encrypt a network, add or retire subnets, or change its labels."""
     if body.encrypted is not None:
         warnings = await update.update_encryption(cluster, encrypter, call.path_value, body)
-        detail = views.network_detail_by_name(cluster, call.path_value)
-        return msgspec.structs.replace(detail, warnings=warnings or msgspec.UNSET)
-    return views.network_detail(
-        cluster, await update.update_network(cluster, grant_requests, call.path_value, body)
-    )
+    else:
+        warnings = await update.update_network(cluster, grant_requests, call.path_value, body)
+    detail = views.network_detail_by_name(cluster, call.path_value)
+    return msgspec.structs.replace(detail, warnings=warnings or msgspec.UNSET)
 
 
 ROUTES = (

@@ -17,9 +17,8 @@ from meshd.core.plan.reserved_numbers import UNREACHABLE_METRICS
 from meshd.core.plan.routing import KERNEL_PROTOCOL, MAIN_TABLE, Entry, Prefix, RouteSet, TableRoute
 from meshd.core.state.addresses import layout
 from meshd.core.state.networks.encrypted import is_encrypted
-from meshd.core.state.store import Change
 from meshd.errors import StateError
-from meshd.model import Grant, HostId, Kind, NetworkId
+from meshd.model import HostId, Kind, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 from meshd.system.storage import files
@@ -49,7 +48,6 @@ class UnreachableRoutes:
             routing=[self.routes],
             index={
                 Kind.NETWORK: lambda change: self._follow_network(change.key.id),
-                Kind.GRANT: self._follow_grant,
                 Kind.HOST: lambda change: self._follow_host(change.key.id),
                 Kind.FORGOTTEN: lambda change: self._follow_host(change.key.id),
             },
@@ -61,10 +59,6 @@ class UnreachableRoutes:
 
     def _owns(self, entry: Entry) -> bool:
         return isinstance(entry, TableRoute) and (entry.table, entry.metric) == (MAIN_TABLE, self._metric)
-
-    def _follow_grant(self, change: Change) -> None:
-        if isinstance(grant := change.body or change.former, Grant):  # it may add a subnet
-            self._follow_network(grant.network)
 
     def _follow_network(self, id_: NetworkId) -> None:
         network = self._cluster.networks.get(id_)

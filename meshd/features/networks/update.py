@@ -1,9 +1,9 @@
-"""Changes a network's labels, adds subnets to it, and records the user's choice of clear text.
+"""Changes a network's labels, adds and retires subnets, and records the user's choice of clear text.
 
-Any host can change labels. Subnets are added only by the network's creator, or by its successor if the
-creator was forgotten (state/networks/added_subnets.py explains why). Other hosts send that host a request. An
-update succeeds or fails as a whole, with one exception: after a disk error, the subnets may have been added
-without the labels.
+Any host can change labels and retire subnets. Subnets are added only by the network's creator, or by its
+successor if the creator was forgotten (state/networks/added_subnets.py explains why). Other hosts send that
+host a request. An update succeeds or fails as a whole, with one exception: the subnets stay added after a
+disk error, or if running containers lack a route to them.
 """
 
 from typing import Protocol
@@ -18,15 +18,18 @@ from meshd.core.state.addresses.layout import AddressLayout, Prefix, parse_addre
 from meshd.core.state.addresses.successors import successor_of_forgotten
 from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.added_subnets import added_index_count, plan_addition, with_added_subnets
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.core.state.networks.request import check_added_subnets, check_labels
+from meshd.core.state.networks.retired import all_subnets
 from meshd.core.state.networks.subnets import choose_gateways, parse_subnets
 from meshd.errors import BadRequest, Conflict, Unavailable
-from meshd.features.networks import defaults, networks, peer_waits
+from meshd.features.networks import defaults, networks, peer_waits, retire
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import SubnetAsk
 from meshd.model import Grant, HostId, Item, Kind, Network, NetworkId, Subnet
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.rollout import Rollout
 from meshd.system.agent.tables import Tables
 
 
@@ -34,7 +37,7 @@ class NetworkUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of PATCH /v1/networks/NAME. ``labels`` are added, replacing labels with the same key.
 
     ``encrypted`` encrypts an overlay for good or, if false, accepts clear text on it. It must be the only
-    change in a request.
+    change in a request. ``retire_subnets`` give out no more addresses, until they are added again.
     """
 
     add_subnets: tuple[str, ...] = ()
@@ -42,6 +45,7 @@ class NetworkUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     labels: dict[str, str] = {}
     remove_labels: tuple[str, ...] = ()
     encrypted: bool | None = None
+    retire_subnets: tuple[str, ...] = ()
 
 
 class Encrypter(Protocol):
@@ -98,15 +102,16 @@ async def accept_clear_text(cluster: Cluster, item: Item) -> None:
 
 async def update_network(
     cluster: Cluster, grant_requests: GrantRequests, name_or_id: str, wanted: NetworkUpdate
-) -> Item:
-    """Update a network and return it. Subnets and labels that it already has are not an error.
+) -> list[str]:
+    """Update a network, and return warnings. Subnets and labels that it already has are not an error.
 
-    Raises BadRequest, NotFound, Conflict (subnets overlap, the network is being removed, or its creator and
-    successors were forgotten) or Unavailable (the creator is unreachable, or a disk error).
+    Raises BadRequest, NotFound, Conflict (subnets overlap, the network is being removed, its creator and
+    successors were forgotten, or containers lack a route) or Unavailable (the creator is unreachable, a
+    member is too old, or a disk error).
     """
     if wanted == NetworkUpdate():
         raise BadRequest(
-            "nothing to change", "specify encryption, a subnet to add, or labels to set or remove"
+            "nothing to change", "specify encryption, a subnet to add or retire, or labels to set or remove"
         )
     if wanted.gateways and not wanted.add_subnets:
         hint = "a subnet's gateway is chosen when the subnet is added"
@@ -119,22 +124,68 @@ async def update_network(
         raise Conflict(f"network {network.name} is being removed", "choose another network")
     labels = _updated_labels(network, wanted)
     prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
-    adds_subnets = not _has_subnets(network, prefixes, wanted.gateways)
-    if adds_subnets:
-        gateways = wanted.gateways
-        if network.driver in LAN_DRIVERS:
-            _, routers = await defaults.read_parent(cluster, parent_of(network))
-            gateways = tuple(map(str, choose_gateways(prefixes, gateways, routers=routers).values()))
-        await add(cluster, grant_requests, item, prefixes, gateways)
+    retiring = parse_subnets(wanted.retire_subnets, "retire-subnet")
+    warnings = []
+    if prefixes or retiring:
+        after = plan_subnet_update(cluster, item.id, network, cluster.claims, wanted)
+        if not _has_subnets(network, prefixes, wanted.gateways):
+            gateways = wanted.gateways
+            if network.driver in LAN_DRIVERS:
+                _, routers = await defaults.read_parent(cluster, parent_of(network))
+                gateways = tuple(map(str, choose_gateways(prefixes, gateways, routers=routers).values()))
+            await add(cluster, grant_requests, item, prefixes, gateways)
+        if retiring or {*after.retired} != {*network.retired}:
+            warnings = await _retire(cluster, item, after, prefixes, retiring)
     if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
         async with cluster.locks.network_create_lock:
             labels = _updated_labels(
                 networks.settings_from_record(_current_network_record(cluster, item)), wanted
             )
             await cluster.writer.commit([build_updated_record(cluster, item, labels=labels)])
-    if adds_subnets and networks.is_host_local(item):
+    if prefixes and networks.is_host_local(item):
         await cluster.reconciler.settled()
-    return networks.get_live_network(cluster, item.id)
+    return warnings
+
+
+def plan_subnet_update(
+    cluster: Cluster, id_: NetworkId, network: Network, claims: NetworkResourceIndex, wanted: NetworkUpdate
+) -> Network:
+    """Return ``network`` as it is once an update has added and retired subnets. Nothing is changed.
+
+    Raises BadRequest, Conflict, OldVersion.
+    """
+    prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
+    retiring = parse_subnets(wanted.retire_subnets, "retire-subnet")
+    unused = [each for each in prefixes if all(str(each) != subnet.cidr for subnet in network.subnets)]
+    if _has_subnets(network, prefixes, wanted.gateways):
+        check_added_subnets(network, unused, claims, cluster.hosts, cluster.me)  # those that were vacated
+    else:
+        check_added_subnets(network, prefixes, claims, cluster.hosts, cluster.me)
+        retire.check_ipv6_has_partner(cluster, id_, network, prefixes)
+        opens = plan_addition(id_, network, prefixes, wanted.gateways)
+        network = msgspec.structs.replace(network, subnets=network.subnets + opens)
+    after = retire.with_retired(id_, network, prefixes, retiring)
+    if retiring and network.driver != "bridge":
+        retire.check_member_versions(cluster)
+    return after
+
+
+async def _retire(
+    cluster: Cluster, item: Item, planned: Network, added: list[Prefix], retiring: list[Prefix]
+) -> list[str]:
+    """Write a network's list of retired subnets, wait for the live hosts, and return warnings."""
+    rollout = Rollout(cluster)
+    last = cluster.grants.latest_subnet_grant(item.id)
+    if last is not None and (grant := cluster.store.get(Kind.GRANT, last[0])) is not None:
+        await rollout.confirm([grant])
+    warnings = await retire.check_containers_have_routes(cluster, item.id, planned)
+    async with cluster.locks.network_create_lock:
+        now = networks.settings_from_record(networks.get_live_network(cluster, item.id))
+        retired = retire.with_retired(item.id, now, added, retiring).retired
+        if {*retired} != {*now.retired} or cluster.may_miss_edits:
+            await cluster.writer.commit([build_updated_record(cluster, item, retired=retired)])
+    await rollout.confirm([_current_network_record(cluster, item)])
+    return [*warnings, *rollout.warnings(), *retire.warnings_about_users(cluster, item.id)]
 
 
 def _has_subnets(network: Network, prefixes: list[Prefix], gateways: tuple[str, ...]) -> bool:
@@ -142,7 +193,7 @@ def _has_subnets(network: Network, prefixes: list[Prefix], gateways: tuple[str, 
 
     Raises BadRequest for an invalid gateway, and Conflict if the subnets have different gateways.
     """
-    there = {subnet.cidr: subnet.gateway for subnet in network.subnets}
+    there = {subnet.cidr: subnet.gateway for subnet in all_subnets(network)}
     if not {str(prefix) for prefix in prefixes} <= there.keys():
         return False
     current = [parse_address(gateway) for gateway in there.values()]
@@ -295,9 +346,9 @@ async def _add_subnets_as_creator(
     shares = distribute_initial_blocks(
         [made, *taken_over][-1], space, networks.initial_block_recipients(cluster)
     )
-    await cluster.writer.commit(
-        [cluster.node.authority.countersign(made) if asked else made, *taken_over, *shares]
-    )
+    # If an expulsion has withdrawn the same addition, its shares apply again, and new ones would conflict.
+    transfers = [] if cluster.grants.waiting_for(made.id) else [*taken_over, *shares]
+    await cluster.writer.commit([cluster.node.authority.countersign(made) if asked else made, *transfers])
     return made
 
 

@@ -4,7 +4,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from meshd.core.state.networks import encrypted
-from meshd.features.networks import cleartext, networks
+from meshd.features.networks import cleartext, moves, networks
 from meshd.model import Item, text_id
 from meshd.system.agent.cluster import Cluster
 
@@ -12,7 +12,8 @@ from meshd.system.agent.cluster import Cluster
 class NetworkShape(msgspec.Struct, frozen=True):
     """A network, as listed by ``meshctl network ls``.
 
-    ``state`` is "up", or "removing" if the network was removed but still has endpoints.
+    ``state`` is "up", or "removing" if the network was removed but still has endpoints. ``retired`` lists the
+    subnets that give out no more addresses. They are also in ``subnets`` for as long as they are in use.
     """
 
     name: str
@@ -26,6 +27,7 @@ class NetworkShape(msgspec.Struct, frozen=True):
     internal: bool
     endpoints: int
     state: str
+    retired: list[str] = []
 
 
 class BlockShape(msgspec.Struct, frozen=True):
@@ -45,11 +47,12 @@ class NetworkDetail(NetworkShape, frozen=True):
 
     ``created`` is in Unix seconds. ``heirs`` lists the hosts that inherit a forgotten host's addresses if all
     earlier owners of those addresses are forgotten too. ``warnings`` is present only in a response that
-    creates or encrypts a network, and only if there are any.
+    creates or updates a network, and only if there are any.
 
     ``clear_text`` says why an overlay is not encrypted: "chosen" by the user, or "default". It is "ending"
     until all hosts have confirmed a later encryption, and otherwise empty. ``excluded_hosts`` cannot use
-    the network, because its clear text would cross the internet.
+    the network, because its clear text would cross the internet. ``remaining`` lists what still has an
+    address in a retired subnet.
     """
 
     creator: str = ""
@@ -64,6 +67,7 @@ class NetworkDetail(NetworkShape, frozen=True):
     heirs: list[str] = []
     clear_text: str = ""
     excluded_hosts: list[str] = []
+    remaining: list[moves.RemainingShape] = []
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -103,6 +107,7 @@ def network_detail(cluster: Cluster, item: Item) -> NetworkDetail:
         heirs=[cluster.host_name(host) for host in cluster.grants.successors(item.id) if host not in gone],
         clear_text=encrypted.BY_DEFAULT if encrypted.is_plain_by_default(body) else body.clear_text,
         excluded_hosts=sorted(map(cluster.host_name, cleartext.excluded_hosts(cluster, body))),
+        remaining=moves.remaining(cluster, item.id),
     )
 
 
@@ -124,4 +129,5 @@ def _network_summary(cluster: Cluster, item: Item) -> NetworkShape:
         body.internal,
         cluster.endpoints.count_by_host(item.id).total(),
         "removing" if body.removing else "up",
+        [subnet.cidr for subnet in body.retired],
     )

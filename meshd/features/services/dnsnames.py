@@ -21,7 +21,7 @@ class DnsNames:
     def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
         """Return a service's virtual IP addresses, or nothing if the network has no such service."""
         service = self._table.named(network, name) if name.isascii() else None
-        return () if service is None else service.ips
+        return () if service is None else [ip for ip in service.ips if ip not in service.former_ips]
 
     def backends(self, network: NetworkId, name: str) -> Sequence[Backend]:
         """Return an existing service's backends."""

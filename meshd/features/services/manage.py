@@ -2,7 +2,8 @@
 
 import enum
 import itertools
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import msgspec
@@ -127,7 +128,7 @@ async def update_from_label(
     """Give a service a label's settings, unless its record is no longer ``service``. Raises as ``update``."""
     async with ctx.cluster.locks.services:
         item = _live_service_record(ctx.cluster, service_id(service.network, service.name))
-        if item.body == service:
+        if item.body == msgspec.structs.replace(service, ips=records.body_of(item).ips):
             await _write_update(ctx, item, settings, source)
 
 
@@ -153,6 +154,28 @@ async def _write_update(
         [records.updated_record(item, settings, cluster.me, source, now_ms=cluster.clock.wall_ms())]
     )
     return warnings
+
+
+async def move(ctx: ServiceContext, name: str) -> ServiceWriteResult:
+    """Give a service a new address if its present one is retired. Raises NotFound, Conflict, Unavailable.
+
+    The old address is never released, because a concurrent update of the service may bring it back.
+    """
+    cluster = ctx.cluster
+    async with cluster.locks.services:
+        id_ = find(cluster, ctx.service_table, name)
+        before = records.body_of(_live_service_record(cluster, id_))
+        network = networks.get_live_network(cluster, before.network)
+        layout = AddressLayout.of(network)
+        if not layout.is_retired(before.ips[0]):
+            return ServiceWriteResult(id_, False, [])
+        async with _reserved_address(ctx, network) as (index, grants):
+            item = _live_service_record(cluster, id_)
+            if records.body_of(item).index != before.index:
+                raise Conflict(f"another host has just changed service {before.name}", "try again")
+            moved = records.moved_record(item, layout, index, grants, cluster.me, cluster.clock.wall_ms())
+            await cluster.writer.commit([*grants, moved])
+    return ServiceWriteResult(id_, True, await ctx.data_plane.settled())
 
 
 async def remove(ctx: ServiceContext, name: str) -> Item:
@@ -219,6 +242,8 @@ def track_address_use(cluster: Cluster, change: Change) -> None:
         cluster.usage.start_reuse_cooldown(before.network, before.index, cluster.clock.now())
     if isinstance(after, Service):
         cluster.usage.reserve(after.network, after.index, change.key.id)
+        if after.former_ips:
+            cluster.usage.reserve(after.network, after.former_index, change.key.id)
     elif change.item is not None and isinstance(removed := change.item.body, Service):
         # After a restart, only the tombstone shows that the address has been used.
         cluster.usage.start_reuse_cooldown(removed.network, removed.index, cluster.clock.now())
@@ -377,6 +402,27 @@ async def _allocate_and_write(
     layout = AddressLayout.of(network)
     local = networks.is_host_local(network)
     id_ = service_id(network.id, name)
+    async with _reserved_address(ctx, network) as (index, grants):
+        if id_ in ctx.service_table:
+            return False
+        service = Service(
+            network.id, name, index, layout.ips(index), cluster.me, b"".join(grant.id for grant in grants),
+            cluster.clock.wall_ms(), **settings._asdict(), **source._asdict(),
+        )  # fmt: skip
+        before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
+        item = records.build_first_record(service, before, int.from_bytes(cluster.entropy(8), "big"))
+        await cluster.writer.commit([*grants, item])
+    if grants and _lost_create_race(cluster, item):
+        await release_address(cluster, service)
+    return True
+
+
+@asynccontextmanager
+async def _reserved_address(ctx: ServiceContext, network: Item) -> AsyncIterator[tuple[int, list[Item]]]:
+    """Reserve an address for a service. Yield its index, and the grants to commit with the service."""
+    cluster = ctx.cluster
+    layout = AddressLayout.of(network)
+    local = networks.is_host_local(network)
     to = obtain.AddressRecipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
     if not local:
         # Reserving the address writes a grant, which needs up-to-date records.
@@ -386,26 +432,13 @@ async def _allocate_and_write(
             lambda: obtain.reserve_index(to, _highest_free_index(cluster, layout, network) if local else None)
         )
         networks.get_live_network(cluster, network.id)
-        if id_ in ctx.service_table:
-            return False
-        grants = (
-            []
-            if local
-            else [records.address_reservation_grant(cluster.grants, network.id, index, cluster.me)]
-        )
-        service = Service(
-            network.id, name, index, layout.ips(index), cluster.me, b"".join(grant.id for grant in grants),
-            cluster.clock.wall_ms(), **settings._asdict(), **source._asdict(),
-        )  # fmt: skip
-        before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
-        item = records.build_first_record(service, before, int.from_bytes(cluster.entropy(8), "big"))
-        await cluster.writer.commit([*grants, item])
+        if local:
+            yield index, []
+        else:
+            yield index, [records.address_reservation_grant(cluster.grants, network.id, index, cluster.me)]
     finally:
         cluster.usage.unreserve(to.endpoint)
-    if grants and _lost_create_race(cluster, item):
-        await release_address(cluster, service)
     space.prefetch_if_low(cluster, ctx.address_ctx.grant_requests, network)
-    return True
 
 
 def _lost_create_race(tables: Tables, item: Item) -> bool:

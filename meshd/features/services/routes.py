@@ -181,6 +181,15 @@ async def _update_service(ctx: ServiceContext, call: RequestContext, body: Servi
     return describe_service(cluster, ctx.service_table, outcome.id, warnings)
 
 
+async def _move_service(ctx: ServiceContext, call: RequestContext) -> ServiceShape:
+    """Give a service a new address if its present one is in a retired subnet."""
+    cluster = ctx.cluster
+    outcome = await manage.move(ctx, call.path_value)
+    rollout = Rollout(cluster)
+    await rollout.confirm([item for kind in SERVICE_KINDS if (item := cluster.store.get(kind, outcome.id))])
+    return describe_service(cluster, ctx.service_table, outcome.id, outcome.warnings + rollout.warnings())
+
+
 async def _remove_service(
     ctx: ServiceContext, declarations: ServiceDeclarationIndex, call: RequestContext
 ) -> ServiceRemoved:
@@ -223,6 +232,7 @@ ROUTES = (
     Route("POST", "/v1/services", _create_service, "service-create"),
     Route("GET", "/v1/services/{service}", _get_service),
     Route("PATCH", "/v1/services/{service}", _update_service, "service-update", (OFFLINE,)),
+    Route("POST", "/v1/services/move/{service}", _move_service, "service-move"),
     Route("DELETE", "/v1/services/{service}", _remove_service, "service-remove", (OFFLINE,)),
     Route("GET", "/v1/service-labels/{service}", _check_label, query=LABEL_CHECK),
 )

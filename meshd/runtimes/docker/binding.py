@@ -30,6 +30,7 @@ from meshd.core.state.networks.docker import (
 )
 from meshd.core.state.networks.lan import needs_ip_range, parent_of, subnets_without_range
 from meshd.core.state.networks.request import NetworkRequest
+from meshd.core.state.networks.retired import all_subnets
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.features.endpoints import reserved
 from meshd.features.endpoints.context import EndpointContext
@@ -140,7 +141,7 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
 
 def _has_subnets(item: Item, subnets: Sequence[Subnet]) -> bool:
     """Return whether a network has these subnets, with the same gateways where Docker specifies any."""
-    there = {subnet.cidr: subnet.gateway for subnet in networks.settings_from_record(item).subnets}
+    there = {subnet.cidr: subnet.gateway for subnet in all_subnets(networks.settings_from_record(item))}
     return all(subnet.cidr in there and subnet.gateway in ("", there[subnet.cidr]) for subnet in subnets)
 
 
@@ -238,6 +239,10 @@ def find_network_by_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None
 def _find_matching_network(tables: Tables, binding: DockerNetwork) -> Item | None:
     """Find the meshd network that has a Docker network's subnets and parent interface."""
     parent = msgspec.json.decode(binding.request, type=dict[str, Any]).get("parent")
+    for item in networks.live(tables):  # the network may have moved, and another may have its old subnets
+        facts = networks.settings_from_record(item)
+        if facts.retired and facts.name == binding.name and _has_subnets(item, binding.subnets):
+            return item
     found = _networks_with_subnets(tables, [subnet.cidr for subnet in binding.subnets])
     return next((item for item in found if parent_of(networks.settings_from_record(item)) == parent), None)
 

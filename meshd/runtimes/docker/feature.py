@@ -16,6 +16,7 @@ from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.hosts.health import crashed_containers
 from meshd.features.policy.model.records import PoliciesByNetwork
+from meshd.features.reroute.outdated import RouteChanges
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Attachment, Crashes, EndpointId, Kind, Network, NetworkId
 from meshd.runtimes.docker.networksync import NetworkSync
@@ -118,6 +119,10 @@ class DockerFeature(Feature):
             return dict(self.ctx.container_names.running.values())
 
         return SecondCopyGuard(self.cluster, self.resolver, self._service_table, running)
+
+    async def change_routes(self, netns_path: str, changes: RouteChanges) -> bool:
+        """Change the routes of a container if it is Docker's. Return whether that worked."""
+        return self.ctx is not None and await self.ctx.container_names.change_routes(netns_path, changes)
 
     def _is_docker_down(self) -> bool:
         return self.ctx is not None and self.ctx.container_names.is_docker_down()

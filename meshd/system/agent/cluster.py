@@ -166,8 +166,10 @@ class Cluster(LiveTables):
     def _load(self, items: Iterable[Item]) -> None:
         for item in items:
             change = Change(item.key, item, None)
-            self.update_tables(change, self.started_at)
+            derived = self.update_tables(change, self.started_at)
             self._dormant.index(change)
+            for each in derived:
+                self.hooks.index(each)
 
     def free_removed_networks(self) -> None:
         """Free the lookup tables and caches of removed networks. Their records stay. Call periodically."""
@@ -369,9 +371,12 @@ class Cluster(LiveTables):
         self._dispatch_record_change(Change(held.key, self.store.lookup(held.key), held), None)
 
     def _dispatch_record_change(self, change: Change, sender: HostId | None) -> None:
-        self.update_tables(change, self.clock.now())
+        derived = self.update_tables(change, self.clock.now())
         self._dormant.index(change)
-        self.hooks.on_record(change, sender)
+        for each in derived:
+            self.hooks.index(each)
+        for each in (change, *derived):
+            self.hooks.on_record(each, sender)
 
     def _publish_alarm(self, kind: str, **fields: object) -> None:
         self.activity.note()

@@ -297,7 +297,6 @@ def event_log_hooks(events: ClusterEventReporter) -> Hooks:
         on_event={
             **dict.fromkeys(get_args(swim.SwimEvent), events.report_membership_change),
             SessionRenewed: lambda event: events.report_new_session(event.why),
-            reports.SubnetsChanged: lambda event: events.report_network_update(*event),
             reports.KernelRepaired: lambda event: events.repaired(op.named for op in event.ops),
             reports.AuxiliaryObjectsRepaired: lambda event: events.repaired(event.objects),
             reports.ContestedObjectsChanged: lambda event: events.report_flapping(event.objects),

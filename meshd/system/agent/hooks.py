@@ -66,6 +66,7 @@ class Hooks:
     """Maps a record kind to a function that updates the feature's lookup tables, and does nothing else.
 
     The function is called for each stored record at start-up, in any order, and then for each change.
+    If only a network's subnets have changed, the function gets a change of its record to itself.
     The services, rules and isolations of a removed network are reported as gone (state/dormant.py).
     """
     on_record: Mapping[int, Callable[[RecordUpdate], None]] = field(default_factory=dict)

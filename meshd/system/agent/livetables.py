@@ -8,6 +8,7 @@ import structlog
 from meshd.core.state.networks.added_subnets import with_added_subnets
 from meshd.core.state.networks.encrypted import is_encrypted, with_encryption
 from meshd.core.state.networks.request import why_unusable
+from meshd.core.state.networks.retired import RetiredSubnetUsers
 from meshd.core.state.store import Change, Store
 from meshd.model import (
     NO_PARENT,
@@ -25,9 +26,9 @@ from meshd.model import (
     MemberFacts,
     Network,
     NetworkId,
+    Service,
     text_id,
 )
-from meshd.system.agent.reports import SubnetsChanged
 from meshd.system.agent.tables import Tables
 
 log = structlog.get_logger()
@@ -44,10 +45,6 @@ class LiveTables(Tables):
     def reprogram(self, network: NetworkId | None, endpoint: EndpointId | None = None) -> None:
         """Update the kernel for one endpoint or service, for one network, or (with None) for all networks."""
 
-    @abstractmethod
-    def _report(self, event: object) -> None:
-        """Pass an event to the features."""
-
     def set_own_vtep(self, packed: bytes) -> None:
         """Set the local address from which this host sends VXLAN packets.
 
@@ -61,8 +58,12 @@ class LiveTables(Tables):
             self.hosts[self.me] = msgspec.structs.replace(facts, vtep=packed)
             self.reprogram(None)
 
-    def update_tables(self, change: Change, now: float) -> None:
-        """Update the lookup tables after one record in the store has changed."""
+    def update_tables(self, change: Change, now: float) -> list[Change]:
+        """Update the lookup tables after one record in the store has changed.
+
+        A network's subnets also depend on grants, endpoints and services. If they have changed, the result
+        has a change of the network's record to itself, which the features must get after ``change``.
+        """
         kind, item_id = change.key
         item = change.item
         body = change.body
@@ -70,17 +71,21 @@ class LiveTables(Tables):
             self.usage.observe(item, now)
         elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
             self.usage.forget(item_id, now)
+        networks: list[NetworkId] = []
         match kind:
             # Endpoints are matched first for speed, because there may be 100,000 of them.
             case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
                 self._update_endpoint(item_id, body if isinstance(body, Endpoint) else None)
+                networks = self._update_retired_users(change)
+            case Kind.SERVICE | Kind.LOCAL_SERVICE:
+                networks = self._update_retired_users(change)
             case Kind.GRANT if item is not None:
                 self.grants.add(item)
                 if isinstance(item.body, Grant) and (item.body.opens or item.body.parent == NO_PARENT):
-                    self._update_subnets(item.body.network)
+                    networks = [item.body.network]
             case Kind.GRANT if change.before is not None and isinstance(change.before.body, Grant):
                 self.grants.remove(item_id)
-                self._update_subnets(change.before.body.network)
+                networks = [change.before.body.network]
             case Kind.MEMBER if _member_name(change.former) != _member_name(body):
                 self._hosts_by_name = None
             case Kind.FORGOTTEN:
@@ -97,6 +102,7 @@ class LiveTables(Tables):
             case Kind.LOCAL_BRIDGE:
                 _set_or_remove(self.bridges, item_id, body if isinstance(body, Bridge) else None)
                 self.reprogram(item_id)
+        return [each for id_ in networks if (each := self._update_subnets(id_))]
 
     def follow_host(self, host: HostId, item: Item | None = None) -> None:
         """Update a host in the lookup table ``hosts``, or remove it if it is forgotten or not admitted.
@@ -129,14 +135,15 @@ class LiveTables(Tables):
 
     def _update_network(self, network_id: NetworkId, recorded: Network | None) -> None:
         usable = None
+        self.retired_users.pop(network_id, None)
         if recorded is not None:
-            usable = self._network_with_added_subnets(network_id, recorded)
+            usable = self._network_with_current_subnets(network_id, recorded)
         _set_or_remove(self.claims, network_id, usable or recorded)
         _set_or_remove(self.networks, network_id, usable)
         self.reprogram(network_id)
 
-    def _network_with_added_subnets(self, network_id: NetworkId, network: Network) -> Network | None:
-        """Return the network including the subnets that grants have added.
+    def _network_with_current_subnets(self, network_id: NetworkId, network: Network) -> Network | None:
+        """Return the network with the subnets that grants have added, and without the vacated ones.
 
         Returns None if this version of meshd does not understand the network's record. The record is still
         stored and forwarded.
@@ -154,19 +161,37 @@ class LiveTables(Tables):
                 why=reason,
             )
             return None
-        return extended
+        return self._without_vacated_subnets(network_id, extended) if extended.retired else extended
 
-    def _update_subnets(self, network_id: NetworkId) -> None:
-        """Recompute a network's subnets after a change to a grant that adds subnets to it."""
-        item = self.store.get(Kind.NETWORK, network_id)
+    def _without_vacated_subnets(self, network_id: NetworkId, network: Network) -> Network:
+        users = self.retired_users[network_id] = RetiredSubnetUsers(network)
+        for id_ in self.endpoints.on(network_id):
+            users.put(id_, self.endpoints[id_].ips)
+        for item in (*self.store.live(Kind.SERVICE), *self.store.live(Kind.LOCAL_SERVICE)):
+            if isinstance(item.body, Service) and item.body.network == network_id:
+                users.put(item.id, item.body.ips)
+        return users.without_vacated()
+
+    def _update_retired_users(self, change: Change) -> list[NetworkId]:
+        """Follow an endpoint or a service. Return its network if a subnet is vacated or reoccupied."""
+        holder = change.body or change.former
+        if not isinstance(holder, Endpoint | Service) or holder.network not in self.retired_users:
+            return []
+        ips = holder.ips if change.body is not None else ()
+        return [holder.network] if self.retired_users[holder.network].put(change.key.id, ips) else []
+
+    def _update_subnets(self, network_id: NetworkId) -> Change | None:
+        """Recompute a network's subnets. If they have changed, return a change of its record to itself."""
+        item = self.store.get(Kind.NETWORK, network_id) or self.store.get(Kind.LOCAL_NETWORK, network_id)
         if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
-            return  # the network's record has not been processed yet; its subnets are computed when it is
-        network = self._network_with_added_subnets(network_id, item.body)
-        if network is not None and network != self.networks.get(network_id):
-            self.networks[network_id] = network
-            self.claims[network_id] = network
-            self.reprogram(network_id)
-            self._report(SubnetsChanged(network_id, network))
+            return None  # the network's record has not been processed yet; this happens when it is
+        network = self._network_with_current_subnets(network_id, item.body)
+        if network is None or network == self.networks.get(network_id):
+            return None
+        self.networks[network_id] = network
+        self.claims[network_id] = network
+        self.reprogram(network_id)
+        return Change(item.key, item, item)
 
 
 def _kernel_relevant_fields(facts: HostFacts | None) -> tuple[object, ...] | None:

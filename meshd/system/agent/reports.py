@@ -6,14 +6,7 @@ from typing import NamedTuple
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.changes.ops import Op
 from meshd.core.plan.objects import ForeignChain
-from meshd.model import Item, Network, NetworkId
-
-
-class SubnetsChanged(NamedTuple):
-    """A network's subnets have changed, because a grant that adds one arrived or was withdrawn."""
-
-    id: NetworkId
-    network: Network
+from meshd.model import Item
 
 
 class RecordSuperseded(NamedTuple):

@@ -12,6 +12,7 @@ from meshd.core.state.compose import DataLocations
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.lookup import NetworkIndex
 from meshd.core.state.networks.claims import NetworkResourceIndex
+from meshd.core.state.networks.retired import RetiredSubnetUsers
 from meshd.core.state.store import Store
 from meshd.core.swim.members import Member, State, hosts_by_name
 from meshd.model import (
@@ -45,6 +46,8 @@ class Tables(ABC):
         self.store = store
         self.networks = NetworkIndex(self._in_use)
         self.claims = NetworkResourceIndex()  # the names, VNIs and subnets that networks use
+        # For each network that has retired subnets, the endpoints and services that are still in them.
+        self.retired_users: dict[NetworkId, RetiredSubnetUsers] = {}
         self.grants = GrantBook()  # which host owns which addresses
         self.usage = IndexUsageTracker()  # which addresses are in use
         self.endpoints = EndpointIndex()

@@ -167,6 +167,13 @@ ITEMS: dict[str, Item] = {
         Kind.NETWORK, b"\xb2" * 16, Version(0, 4_294_443_008, A),
         Network("vault", "overlay", (), options={"encrypted": "yes"}, clear_text="ending", oversized=True),
     ),
+    "network-retired": Item(
+        Kind.NETWORK, b"\xb7" * 16, Version(0, 9, A),
+        Network("moved", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), retired=(Subnet("10.1.0.0/24", "10.1.0.1"),)),
+    ),
+    "service-moved": Item(
+        Kind.SERVICE, b"\xb8" * 16, Version(7, 1, A), Service(NET, "shop", 9, (V4,), A, former_index=7, former_ips=(V6,))
+    ),
     "network": Item(Kind.NETWORK, NET, Version(0, 3, A), NETWORK),
     "network-removed": Item(Kind.NETWORK, B, Version(0, 4, A), Removed("green"), dead=True),
     "network-merged": Item(Kind.NETWORK, b"m" * 16, Version(0, 5, A), Removed("green", into=A), dead=True),
@@ -339,6 +346,7 @@ LOCAL_ITEMS: dict[str, Item] = {
         Kind.ATTACHMENT, A, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh1", "mp1", container=CONTAINER)
     ),
     "attachment-search": Item(Kind.ATTACHMENT, b"\xa9" * 16, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh3", "mp3", search_domains=("lab.example",))),
+    "attachment-on-link": Item(Kind.ATTACHMENT, b"\xb9" * 16, Version(1, 0, A), Attachment("boot", 7, "", "eth1", "mh4", "mp4", on_link=("10.1.0.0/24",))),
     "attachment-pod": Item(Kind.ATTACHMENT, b"\x7d" * 16, Version(1, 0, A), Attachment("boot", 7, "", "eth0", "mh2", "mp2", pod_labels=("app",))),
     "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),
     "local-network": Item(Kind.LOCAL_NETWORK, NET, Version(0, 1, A), NETWORK),

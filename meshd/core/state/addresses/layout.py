@@ -17,6 +17,7 @@ from typing import TypeVar
 
 import msgspec
 
+from meshd.core.state.networks.retired import all_subnets
 from meshd.core.state.networks.vips import vips_of
 from meshd.errors import BadRequest
 from meshd.model import Item, Network
@@ -119,6 +120,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
     # The indices [start, end) that are allocated automatically (``--ip-range``). The range is either empty
     # or, like the whole space, an aligned block whose size is a power of two.
     auto: tuple[int, int]
+    retired: bool = False  # one of the subnets is retired, so ``auto`` is empty
 
     @property
     def end(self) -> int:
@@ -214,7 +216,7 @@ class AddressLayout(msgspec.Struct, frozen=True):
         Raises BadRequest if it has no subnet, a subnet is not in CIDR notation, two subnets share indices, or
         ``--ip-range`` leaves no index to allocate.
         """
-        subnets = tuple(IndexedSubnet(_parse_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
+        subnets = tuple(IndexedSubnet(_parse_prefix(each.cidr), each.start) for each in all_subnets(network))
         if not subnets:
             raise BadRequest(f"network {network.name} has no subnet")
         kept = _reserved_addresses(network)
@@ -224,7 +226,7 @@ class AddressLayout(msgspec.Struct, frozen=True):
             subnets = tuple(turned.get(subnet, subnet) for subnet in subnets)
             spaces = [tuple(turned.get(subnet, subnet) for subnet in of) for of in spaces]
         parts = [_build_index_space(network_id, network, subnets, kept, of) for of in spaces]
-        if all(part.auto[0] == part.auto[1] for part in parts):
+        if all(part.auto[0] == part.auto[1] and not part.retired for part in parts):
             raise DisjointIpRanges(
                 f"network {network.name}: no address lies in every ip-range ({', '.join(network.ip_range)})"
             )
@@ -237,8 +239,34 @@ class AddressLayout(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """The subnets, for display."""
-        return ", ".join(str(subnet.prefix) for subnet in self.subnets)
+        """The subnets that give out addresses, for display."""
+        return ", ".join(map(str, self.active_prefixes))
+
+    @property
+    def active_spaces(self) -> list[IndexSpace]:
+        """The ranges of indices that are not retired."""
+        return [space for space in self.spaces if not space.retired]
+
+    @property
+    def active_prefixes(self) -> list[Prefix]:
+        """The subnets that give out addresses."""
+        return [*dict.fromkeys(prefix for space in self.active_spaces for prefix in space.prefixes)]
+
+    def is_retired(self, ip: bytes) -> bool:
+        """Return whether an address is in a retired subnet, or is paired with one that is."""
+        index = self.index_of(ip)
+        space = None if index is None else self.index_space_containing(index)
+        if space is not None:
+            return space.retired
+        return not any(parse_address(ip) in prefix for prefix in self.active_prefixes)
+
+    def check_not_retired(self, ips: Sequence[bytes]) -> None:
+        """Raise BadRequest if one of the network's addresses ``ips`` is retired."""
+        for ip in filter(self.is_retired, ips):
+            raise BadRequest(
+                f"{parse_address(ip)} belongs to a retired subnet of network {self.name}",
+                f"choose an address in {self.text}, or omit the address",
+            )
 
     def index_space_containing(self, index: int) -> IndexSpace | None:
         """Return the range of indices that contains ``index``, or None."""
@@ -433,13 +461,13 @@ def _build_index_space(
             why.setdefault(index, reason)
     reserved = tuple(sorted(why))
     reasons = tuple(why[index] for index in reserved)
-    return IndexSpace(
-        network_id, network.name, of, start, size, reserved, reasons, _ip_range_indices(network.ip_range, of)
-    )
+    retired = any(each.cidr == str(subnet.prefix) for each in network.retired for subnet in of)
+    auto = (start, start) if retired else _ip_range_indices(network.ip_range, of)
+    return IndexSpace(network_id, network.name, of, start, size, reserved, reasons, auto, retired)
 
 
 def _reserved_addresses(network: Network) -> dict[Ip, str]:
-    told = [(subnet.gateway, "the gateway") for subnet in network.subnets]
+    told = [(subnet.gateway, "the gateway") for subnet in all_subnets(network)]
     told += [(ip, EXCLUDED) for ip in network.exclude]
     told += [
         (str(ip), "a virtual address, which endpoints configure themselves")

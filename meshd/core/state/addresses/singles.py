@@ -35,7 +35,7 @@ class Allocation(msgspec.Struct, frozen=True):
     apart: tuple[int, ...] = ()
 
 
-class SingleAddressSpace(IndexSpace, frozen=True):
+class SingleAddressSpace(IndexSpace, frozen=True, kw_only=True):
     """An IndexSpace of size 1, for an address that is allocated without its pair in the other IP family."""
 
     address_text: str  # the address as it is displayed
@@ -70,7 +70,7 @@ def single_address_space(network: NetworkId, name: str, place: int, told: str) -
     ``place`` is the address's number from ``grant_index_of``, and ``told`` is its text for messages.
     """
     return SingleAddressSpace(
-        pseudo_network_id(network), name, (), place, 1, (), (), (place, place + 1), told
+        pseudo_network_id(network), name, (), place, 1, (), (), (place, place + 1), address_text=told
     )
 
 

@@ -10,12 +10,14 @@ This module does not know who may allocate addresses, or how grants are sent.
 
 import hashlib
 import ipaddress
+import itertools
 from collections.abc import Iterable, Sequence
 
 import msgspec
 
 from meshd.config import SUBNETS_MAX
 from meshd.core.state.addresses.layout import AddressLayout, Prefix, index_count
+from meshd.core.state.networks.retired import all_subnets
 from meshd.core.state.networks.subnets import choose_gateways
 from meshd.errors import BadRequest
 from meshd.model import Grant, Network, Subnet
@@ -48,6 +50,12 @@ def plan_addition(
     ``prefixes`` must have IPv4 first, and ``network`` must include the subnets that were added earlier.
     """
     _check_subnet_count(network, prefixes)
+    for prefix, old in itertools.product(prefixes, network.retired):
+        if prefix.overlaps(ipaddress.ip_network(old.cidr)):
+            raise BadRequest(
+                f"subnet {prefix} overlaps {old.cidr}, which network {network.name} has retired",
+                "choose another subnet, or add exactly the retired one to use it again",
+            )
     chosen = choose_gateways(prefixes, gateways)
     start = _first_index(prefixes[0])
     opens = tuple(Subnet(str(prefix), str(chosen[prefix]), start) for prefix in prefixes)
@@ -59,9 +67,11 @@ def plan_addition(
     layout = AddressLayout.build(
         network_id, msgspec.structs.replace(network, subnets=network.subnets + opens)
     )
-    has = {prefix.version for prefix in layout.spaces[0].prefixes}
+    has = {prefix.version for each in layout.active_spaces[:1] for prefix in each.prefixes}
     space = layout.index_space_containing(start)
     lacks = has - {prefix.version for prefix in space.prefixes} if space is not None else has
+    if space is not None and space.retired:  # it would be paired with a retired IPv6 subnet
+        lacks = {6}
     if lacks:
         raise BadRequest(
             f"subnet {prefixes[0]} needs a matching IPv{min(lacks)} subnet, because network {network.name} "
@@ -80,9 +90,9 @@ def _check_subnet_count(network: Network, prefixes: Sequence[Prefix]) -> None:
             "add them one at a time; one command can only combine an IPv4 subnet with its matching IPv6 "
             "subnet",
         )
-    if len(network.subnets) + len(prefixes) > SUBNETS_MAX:
+    if (count := len(all_subnets(network))) + len(prefixes) > SUBNETS_MAX:
         raise BadRequest(
-            f"network {network.name} has {len(network.subnets)} subnets; the limit is {SUBNETS_MAX}",
+            f"network {network.name} has {count} subnets; the limit is {SUBNETS_MAX}, including retired ones",
             "create a second network",
         )
 

@@ -1,7 +1,7 @@
 """Decides whether an existing network fits a request, for `create`, `apply`, Docker, podman and Compose.
 
 Configuration management tools repeat their requests. Values that the request leaves to the daemon match
-anything, and the network may have gained subnets and labels since it was created.
+anything, and the network may have gained labels and subnets, or retired subnets, since it was created.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -17,6 +17,7 @@ from meshd.core.state.networks.request import (
     needs_broadcast,
     option_value,
 )
+from meshd.core.state.networks.retired import all_subnets, outside_retired
 from meshd.core.state.networks.subnets import parse_prefix
 from meshd.core.state.networks.switches import parse_on_off
 from meshd.errors import BadRequest
@@ -75,16 +76,20 @@ def _setting_pairs(
     """Return the actual and the requested value of each setting. They are equal if the setting fits."""
     subnets = [str(parse_prefix(text, "subnet")) for text in request.subnets]
     gateways = [str(parse_address(text, "gateway ")) for text in request.gateways]
-    ranges = [str(parse_prefix(text, "ip-range")) for text in request.ip_range]
-    excluded = sorted(network.exclude), sorted({str(parse_address(text)) for text in request.exclude})
+    ranges = outside_retired(network, (str(parse_prefix(text, "ip-range")) for text in request.ip_range))
+    excluded = (
+        sorted(outside_retired(network, network.exclude)),
+        sorted(outside_retired(network, {str(parse_address(text)) for text in request.exclude})),
+    )
     implied = exact and network.driver == "overlay" and needs_broadcast(request.options)
     wants_v6 = request.ipv6 or any(":" in cidr for cidr in subnets)
     # A request need not mention IPv6 subnets that were added later: their first index is not 0.
     has_v6 = any(":" in subnet.cidr and (wants_v6 or subnet.start == 0) for subnet in network.subnets)
+    known = all_subnets(network)
     pairs: dict[str, tuple[object, object]] = {
         "driver": (network.driver, request.driver),
-        "subnet": _compared_values([subnet.cidr for subnet in network.subnets], subnets),
-        "gateway": _compared_values([subnet.gateway for subnet in network.subnets], gateways),
+        "subnet": _compared_values([subnet.cidr for subnet in known], subnets),
+        "gateway": _compared_values([subnet.gateway for subnet in known], gateways),
         "ip-range": _compared_ranges(network, ranges),
         "exclude": excluded if exact else _compared_values(*excluded),
         "ipv6": (has_v6, wants_v6),
@@ -118,9 +123,9 @@ def _compared_values(there: list[str], asked: list[str]) -> tuple[list[str], lis
     return (there, there) if {*asked} <= {*there} else (there, asked)
 
 
-def _compared_ranges(network: Network, asked: list[str]) -> tuple[list[str], list[str]]:
+def _compared_ranges(network: Network, asked: Collection[str]) -> tuple[list[str], list[str]]:
     """Return (actual, requested) ranges to compare. A whole subnet as the range is the same as none."""
-    there = sorted(network.ip_range)
+    there = sorted(outside_retired(network, network.ip_range))
     differing = {*there} ^ {*asked}
     return there, there if differing <= {subnet.cidr for subnet in network.subnets} else sorted(asked)
 

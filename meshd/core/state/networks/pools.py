@@ -6,6 +6,7 @@ The choice is a hash of the network id, so the two sides of a partition rarely c
 import hashlib
 import ipaddress
 from collections.abc import Sequence
+from contextlib import suppress
 
 from meshd.config import BRIDGE_PREFIX_V4, ULA_PREFIX
 from meshd.core.state.addresses.layout import Prefix
@@ -70,6 +71,17 @@ def choose_ipv4_subnet(
     return _first_free_subnet(
         network_id, prefixes, PREFIX_V4[driver], taken, "pools.v4", driver in UPPER_HALF
     )
+
+
+def suggest_replacement(
+    network_id: NetworkId, driver: str, old: Prefix, pools: Sequence[Prefix], taken: Sequence[UsedPrefixSet]
+) -> Prefix | None:
+    """Suggest a free subnet of the size of ``old``, from the first pool that has one."""
+    for pool in pools:
+        if pool.version == old.version and pool.prefixlen <= old.prefixlen:
+            with suppress(PoolExhausted):
+                return _first_free_subnet(network_id, [pool], old.prefixlen, taken, "", driver in UPPER_HALF)
+    return None
 
 
 def choose_ipv6_subnet(

@@ -10,12 +10,14 @@ updates (state/edits.py). If two hosts create the same service, the later creati
 every update. So a replaced or removed service never comes back, and its address can safely be returned.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from meshd.core.state import edits
 from meshd.core.state.addresses.grants import GrantBook, grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import SERVICES
 from meshd.features.services.model.spec import Settings
 from meshd.features.services.model.table import service_id
@@ -69,6 +71,25 @@ def updated_record(
     """Build the next version of a service's record. Its source stays the same unless one is given."""
     source = source or settings_source_of(body_of(item))
     body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict())
+    return edits.with_version_history(
+        item, Item(item.kind, item.id, edits.edit_version(item, me, now_ms), body)
+    )
+
+
+def moved_record(
+    item: Item, layout: AddressLayout, index: int, grants: Sequence[Item], me: HostId, now_ms: int
+) -> Item:
+    """Build the next version of a service's record, with the address that the host ``me`` has reserved."""
+    before = body_of(item)
+    body = msgspec.structs.replace(
+        before,
+        index=index,
+        ips=layout.ips(index),
+        creator=me,
+        grant=b"".join(grant.id for grant in grants),
+        former_index=before.index,
+        former_ips=before.ips,
+    )
     return edits.with_version_history(
         item, Item(item.kind, item.id, edits.edit_version(item, me, now_ms), body)
     )

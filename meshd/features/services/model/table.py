@@ -8,10 +8,13 @@ import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from typing import TypeVar
 
+import msgspec
+
 from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state import compose, labels, readiness
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.names import name_and_aliases
+from meshd.core.state.networks.retired import serving_ips
 from meshd.core.state.readiness import Backend as Backend
 from meshd.core.state.readiness import ProbeSilenceLevel, RemoteReachability
 from meshd.core.state.readiness import State as State
@@ -68,7 +71,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
     """The services of all live networks, by id.
 
     ``networks`` and ``endpoints`` are the daemon's lookup tables, not copies. Call the ``*_changed`` methods
-    after each change to them.
+    after each change to them. A service's ``ips`` include its former addresses for as long as those work.
     """
 
     def __init__(self, networks: Mapping[NetworkId, Network], endpoints: EndpointIndex) -> None:
@@ -228,6 +231,10 @@ class ServiceTable(Mapping[ServiceId, Service]):
 
     def _put(self, id_: ServiceId, service: Service | None) -> None:
         before = self._services.get(id_)
+        if service is not None and service.former_ips:
+            service = msgspec.structs.replace(
+                service, ips=serving_ips(self._networks[service.network], service)
+            )
         if before == service:
             return
         if before is not None:

@@ -17,6 +17,7 @@ from meshd.core.plan.recovered import is_recovered
 from meshd.core.state.addresses.layout import EXCLUDED, AddressLayout, Ip, Prefix, parse_address
 from meshd.core.state.networks.pools import choose_ipv4_subnet, choose_ipv6_subnet
 from meshd.core.state.networks.request import taken_prefixes
+from meshd.core.state.networks.retired import all_subnets
 from meshd.core.state.networks.subnets import choose_gateways, parse_prefix
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.addresses.per_family import endpoints_with_address
@@ -92,8 +93,9 @@ def _select_subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
     Raises BadRequest or Conflict if the network has no such subnet.
     """
     name = networks.settings_from_record(item).name
-    subnets = [subnet.prefix for subnet in AddressLayout.of(item).subnets]
-    if wanted in subnets:
+    layout = AddressLayout.of(item)
+    subnets = layout.active_prefixes
+    if wanted in [subnet.prefix for subnet in layout.subnets]:
         return wanted
     if wanted is not None:
         what = f"network {name} has subnet {', '.join(map(str, subnets))}, not {wanted}"
@@ -118,7 +120,8 @@ def _random_free_prefix(cluster: Cluster, v6: bool) -> Prefix:
 
 
 def _gateway(item: Item, subnet: Prefix) -> str:
-    return next(s.gateway for s in networks.settings_from_record(item).subnets if s.cidr == str(subnet))
+    subnets = all_subnets(networks.settings_from_record(item))
+    return next(each.gateway for each in subnets if each.cidr == str(subnet))
 
 
 async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[str, object]:
@@ -151,8 +154,8 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
         )
         ip = next(ip for ip in found.allocation.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
-        # If the pool is full, the address is from another subnet of the network, whose prefix length may
-        # differ.
+        # If the pool is full or retired, the address is from another subnet of the network, whose prefix
+        # length may differ.
         length = AddressLayout.of(item).prefix_length_of(ip)
     return {"Address": f"{given}/{length}", "Data": {}}
 

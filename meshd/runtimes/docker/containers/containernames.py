@@ -31,6 +31,7 @@ from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.networks import networks
 from meshd.features.policy.model.records import PoliciesByNetwork
+from meshd.features.reroute.outdated import RouteChanges
 from meshd.features.services.balancing.replyroutes import ReplyRoutes
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, Kind
@@ -39,7 +40,7 @@ from meshd.runtimes.docker.containers.crashwatch import CrashWatcher
 from meshd.runtimes.docker.containers.describe import EndpointMetadataWriter
 from meshd.runtimes.docker.containers.labelstore import LabelStore
 from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
-from meshd.runtimes.docker.dns.dnsproxies import DnsProxies
+from meshd.runtimes.docker.dns.dnsproxies import SANDBOX_PREFIX, DnsProxies
 from meshd.runtimes.docker.helper import engine, helperlink
 from meshd.runtimes.docker.helper.engine import ContainerFacts
 from meshd.runtimes.docker.helper.helperlink import HelperLink
@@ -230,12 +231,22 @@ class ContainerNameSync:
         finally:
             self.proxies.note_helper_unreachable()
 
+    async def change_routes(self, netns_path: str, changes: RouteChanges) -> bool:
+        """Change the on-link routes of a container if it is Docker's. Return whether that worked."""
+        key = netns_path.removeprefix(SANDBOX_PREFIX)
+        request = (key, changes.ip, changes.add, changes.delete)
+        return key != netns_path and not await self._ask_helper("on-link", request)
+
     async def _add_routes_via_helper(self, key: str, ways: list[Way]) -> str:
+        return await self._ask_helper("route", (key, ways))
+
+    async def _ask_helper(self, verb: helperlink.Verb, request: object) -> str:
+        """Have the helper carry out a request. Return an error message, or "" on success."""
         if self.proxies.link is None:
             return "the unit meshd-docker-names does not answer"
         try:
             with trio.fail_after(engine.ANSWER_S):
-                await self.proxies.link.ask("route", msgspec.json.encode((key, ways)).decode())
+                await self.proxies.link.ask(verb, msgspec.json.encode(request).decode())
         except (helperlink.HelperError, trio.TooSlowError) as error:
             return engine.describe_error(error)
         return ""

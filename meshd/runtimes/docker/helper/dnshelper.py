@@ -6,6 +6,7 @@
     udp KEY         pass a socket whose queries reach Docker's resolver; likewise tcp
     probe KEY       pass a socket whose queries are treated like the container's own
     route JSON      add source routing to a container (services/balancing/replyroutes.py)
+    on-link JSON    add and delete a container's routes to its network's subnets (features/reroute)
     ports JSON      list the addresses and ports on which a container listens
     snapshot TEXT   add to the next snapshot for the standby (dns/standby.py); an empty text completes it
     release KEY     stop intercepting
@@ -55,7 +56,7 @@ from meshd.runtimes.docker.helper.intercept import (
     namespace_inode,
     open_netlink_in_namespace,
 )
-from meshd.system.kernel.devices.inside import add_source_routing
+from meshd.system.kernel.devices.inside import add_source_routing, change_on_link_routes
 from meshd.system.kernel.firewall import ownedtable
 
 POLL_S = 0.002
@@ -175,6 +176,10 @@ class DnsHelper:
             key, ways = msgspec.json.decode(request.subject, type=tuple[str, list[Way]])
             with contextlib.closing(open_netlink_in_namespace(key)) as link:
                 await trio.to_thread.run_sync(add_source_routing, link, ways)
+        elif verb == "on-link":
+            key, ip, add, delete = msgspec.json.decode(key, type=tuple[str, str, list[str], list[str]])
+            with contextlib.closing(open_netlink_in_namespace(key)) as link:
+                await trio.to_thread.run_sync(change_on_link_routes, link, ip, add, delete)
         elif verb in ("intercept", "await"):
             self._release_interception(key)
             self._awaited[key] = (

@@ -1,7 +1,7 @@
 """Builds the netlink messages that configure an endpoint's device inside its container.
 
 The daemon never enters the namespace. A short-lived root process, the CNI executable or `meshctl attach`,
-sends the messages one by one (cli/meshcni/plugin.py). Under Docker, the helper unit adds source routing.
+sends the messages one by one (cli/meshcni/plugin.py). Under Docker, the helper unit changes routes.
 """
 
 import errno
@@ -261,6 +261,25 @@ def add_source_routing(link: Netlink, ways: Sequence[Way]) -> None:
         for error in link.transact([step.message for step in steps if not step.optional]):
             if error is not None and error.errno != errno.EEXIST:
                 raise error
+
+
+def change_on_link_routes(link: Netlink, ip: str, add: Sequence[str], delete: Sequence[str]) -> None:
+    """Add and delete on-link routes on the interface of a running container that has the address ``ip``.
+
+    ``link`` is a socket in the container. A repeated call does no harm. Raises KernelError.
+    """
+    there = parse_container_state(b"", b"".join(link.dump(addresses.dump_request())), b"")
+    if not (index := there.interfaces.get(ipaddress.ip_address(ip).packed)):
+        raise KernelError(f"no interface has the address {ip}")
+    messages = [_add_route_step("", parse_route(each, None), index).message for each in add]
+    for prefix in map(ipaddress.ip_network, delete):
+        first = prefix.network_address.packed
+        body = hostroutes.unicast_header(first, prefix.prefixlen, 0, on_link=prefix.version == 4)
+        body += frames.pack_attribute(hostroutes.RTA_DST, first) + frames.pack_u32(hostroutes.RTA_OIF, index)
+        messages.append(frames.pack_request(hostroutes.RTM_DELROUTE, frames.ACK, body))
+    for error in link.transact(messages):
+        if error is not None and error.errno not in (errno.EEXIST, errno.ESRCH):
+            raise error
 
 
 def _has_preferred_default_route(version: int, routes: Sequence[Route], there: ContainerState) -> bool:

@@ -259,7 +259,27 @@ async def test_a_network_gains_subnets_and_labels_but_is_never_recreated(site):
     assert (await site.ok("GET", "networks/blue"))["gateways"] == ["10.1.0.1", "10.2.0.9", "10.3.0.1"]
     assert not changes(await site.apply(wider))
     assert "internal is no, not yes" in (await error(site, BLUE + "internal = true"))["what"]
-    assert "subnet is" in (await error(site, "[network.blue]\nsubnets = '10.9.0.0/24'"))["what"]
+
+
+async def test_a_file_that_replaces_a_subnet_moves_the_network(site):
+    before = "[network.blue]\nsubnets = '10.1.0.0/24'\nip_range = '10.1.0.128/25'\nexclude = '10.1.0.9'\n"
+    after = "[network.blue]\nsubnets = ['10.9.0.0/24', 'fd00:9::/64']\n"
+    await site.apply(before)
+    (change,) = (await site.apply(after))["changes"]
+    assert change["detail"] == "add subnet 10.9.0.0/24; add subnet fd00:9::/64; retire subnet 10.1.0.0/24"
+    assert (await site.ok("GET", "networks/blue"))["subnets"] == ["10.9.0.0/24", "fd00:9::/64"]
+    assert not changes(await site.apply(after))
+    exported = (await site.ok("GET", "export"))["toml"]
+    assert "10.1.0." not in exported
+    assert not changes(await site.apply(exported))
+    assert "has retired the subnet 10.1.0.0/24" in (await error(site, before))["what"]
+
+
+async def test_a_file_retires_an_omitted_subnet_only_if_it_is_the_first(site):
+    await site.apply("[network.blue]\nsubnets = ['10.1.0.0/24', '10.2.0.0/24']")
+    assert not changes(await site.apply("[network.blue]\nsubnets = '10.1.0.0/24'"))
+    (change,) = (await site.apply("[network.blue]\nsubnets = '10.2.0.0/24'"))["changes"]
+    assert change["detail"] == "retire subnet 10.1.0.0/24"
 
 
 async def test_a_new_network_is_isolated_before_it_exists(site):

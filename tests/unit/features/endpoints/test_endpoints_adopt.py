@@ -30,6 +30,7 @@ async def test_endpoints_whose_devices_stand_are_taken_over_and_the_others_are_r
             each.attachment,
             netns_cookie=UNKNOWN_NETNS,
             owner=f"unknown/{each.network.id.hex()}/{each.id.hex()}",
+            on_link=None,
         )
         for each in here
     }

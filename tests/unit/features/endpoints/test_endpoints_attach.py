@@ -659,7 +659,15 @@ async def test_the_records_say_all_that_was_asked_for():
         ("b", "a"), ("81:80/tcp",), 1_700_001_000_000,
     )  # fmt: skip
     assert host.attachments[found.id] == Attachment(
-        BOOT, 7, "/run/netns/7", "net1", "mhabababab", "mpabababab", "cni/blue/c1/net1", allow=("forwarding",)
+        BOOT,
+        7,
+        "/run/netns/7",
+        "net1",
+        "mhabababab",
+        "mpabababab",
+        "cni/blue/c1/net1",
+        allow=("forwarding",),
+        on_link=(),
     )
     assert host.locks.callers == {found.id: 4711}
 

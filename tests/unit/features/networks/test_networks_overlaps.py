@@ -4,19 +4,19 @@ from ipaddress import ip_network
 
 import pytest
 
-from meshd.config import DockerSettings
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network, settings_from_record
-from meshd.features.networks.overlaps import OVERLAP, OverlapWatch, find_overlapping_routes
-from meshd.model import HostFacts, Network, Subnet
+from meshd.features.networks.overlaps import OVERLAP, OverlapWatch
+from meshd.model import HostFacts
 from meshd.system.kernel.host.underlay import HostRoute
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
 DOCKERS = "br-0123456789ab"
-SUBNETS = (Subnet("10.1.0.0/20", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1"))
+SUBNETS = ("10.1.0.0/20", "fd00:1::/64")
+MOVE = "/20 --retire-subnet 10.1.0.0/20"
 
 
 def route(prefix, device, via="", *, connected=True):
@@ -28,7 +28,12 @@ def route(prefix, device, via="", *, connected=True):
     [
         (route("10.1.8.0/24", DOCKERS), {}, ": docker network rm 0123456789ab"),
         (route("10.1.0.0/16", DOCKERS), {}, ": docker network rm 0123456789ab"),
-        (route("10.1.0.0/20", "virbr0"), {}, "; give virbr0 a subnet outside 10.1.0.0/20"),
+        (route("10.1.0.0/20", "virbr0"), {}, MOVE),
+        (route("10.1.0.0/16", "office"), {}, MOVE),
+        (route("fd00:1::/48", "office"), {}, "/64 --retire-subnet 10.1.0.0/20 --retire-subnet fd00:1::/64"),
+        (route("10.1.0.0/16", "office"), {"routed": "ipv4"}, None),
+        (route("10.0.0.0/8", "wg0"), {}, None),
+        (route("10.1.0.0/16", "eth1", "192.0.2.9"), {}, None),
         (route("10.1.8.0/24", "tun0", connected=False), {}, ": ip route del 10.1.8.0/24 dev tun0"),
         (route("fd00:1::/80", "eth0", "fe80::1"), {}, ": ip route del fd00:1::/80 via fe80::1 dev eth0"),
         (route("fd00:1::/80", "eth0", "fe80::1"), {"routed": "ipv6"}, None),
@@ -36,9 +41,14 @@ def route(prefix, device, via="", *, connected=True):
         (route("10.1.16.0/24", DOCKERS), {}, None),
     ],
 )
-def test_only_a_route_that_takes_a_networks_packets_is_reported(found, options, advice):
-    network = Network("blue", "overlay", SUBNETS, options=options)
-    texts = [each.alarm.text for each in find_overlapping_routes([found], [network], DockerSettings().socket)]
+async def test_a_route_that_takes_a_networks_packets_or_loses_its_own_is_reported(found, options, advice):
+    (host,) = World(1).hosts
+    await create_network(host, NetworkRequest("blue", subnets=SUBNETS, options=options))
+    await attach(host, AttachRequest("blue", Netns(7, BOOT)))
+    host.kernel.host_routes = [found]
+    publish(host, str(found.prefix))
+    await OverlapWatch(host).check()
+    texts = [host.alarms[OVERLAP.code]] if host.alarms.is_active(OVERLAP) else []
     assert [text.endswith(advice) for text in texts] == [True] * bool(advice), texts
 
 

@@ -74,7 +74,7 @@ def test_ipv6_subnet_is_added_paired_with_ipv4_or_alone_in_an_ipv6_network():
         (blue(V4, Subnet("fd00:1::/120", "fd00:1::1")), ("10.2.0.0/24",), "subnet 10.2.0.0/24 needs a matching IPv6 subnet, because network blue has IPv6 addresses"),
         (blue(), ("10.2.0.0/24", "10.3.0.0/24"), "cannot add 2 subnets at once (10.2.0.0/24, 10.3.0.0/24)"),
         (blue(), ("10.2.0.0/24", "fd00:2::/124"), "subnet fd00:2::/124 has fewer addresses than 10.2.0.0/24"),
-        (blue(*(Subnet(f"10.{n}.0.0/30", f"10.{n}.0.1", 4 * n) for n in range(16))), ("10.99.0.0/24",), "network blue has 16 subnets; the limit is 16"),
+        (blue(*(Subnet(f"10.{n}.0.0/30", f"10.{n}.0.1", 4 * n) for n in range(16))), ("10.99.0.0/24",), "network blue has 16 subnets; the limit is 16, including retired ones"),
         (blue(), (), "no subnet was specified"),
     ],
 )  # fmt: skip

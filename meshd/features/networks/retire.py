@@ -1,0 +1,166 @@
+"""Checks an update that retires subnets, or takes retired ones back into use. update.py carries it out."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from ipaddress import ip_network
+
+import msgspec
+
+from meshd import shell
+from meshd.core.state.addresses.layout import AddressLayout, Prefix
+from meshd.core.state.capabilities import describe_member
+from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.networks.retired import active_subnets, all_subnets, is_retired
+from meshd.core.state.networks.vips import vips_of
+from meshd.errors import BadRequest, Conflict, OldVersion
+from meshd.features.networks import moves
+from meshd.model import Kind, Network, NetworkId, Rule, Subnet, text_first
+from meshd.system.agent import queries
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.query import Query
+from meshd.system.agent.tables import Tables
+
+NAMED_MAX = 5  # limit on the containers, clients or rules that a message lists
+
+# Asks a host for its containers that have no route to one of a network's subnets (features/reroute).
+UNROUTED = Query("unrouted", tuple[bytes, list[str]], list[str])
+
+
+def with_retired(
+    id_: NetworkId, network: Network, added: Sequence[Prefix], retiring: Sequence[Prefix]
+) -> Network:
+    """Return a network after ``retiring`` are retired. It must already have the subnets ``added``.
+
+    Those of them that were retired are taken back. Raises BadRequest, Conflict.
+    """
+    subnets = {ip_network(each.cidr): each for each in all_subnets(network)}
+    for prefix in retiring:
+        if prefix in added:
+            raise BadRequest(f"subnet {prefix} cannot be both added and retired; nothing was changed")
+        if prefix not in subnets:
+            has = ", ".join(each.cidr for each in active_subnets(network))
+            what = f"network {network.name} has no subnet {prefix}; nothing was changed"
+            raise BadRequest(what, f"its subnets are {has}")
+    retired = tuple(
+        each
+        for prefix, each in subnets.items()
+        if prefix in retiring or (each in network.retired and prefix not in added)
+    )
+    after = msgspec.structs.replace(network, subnets=tuple(subnets.values()), retired=retired)
+    if retiring:
+        _check_can_move(after)
+    _check_pairs(AddressLayout.build(id_, after), active_subnets(after), is_adding=bool(added))
+    return after
+
+
+def _check_can_move(network: Network) -> None:
+    if is_kubernetes(network):
+        raise _kubernetes_error(network)
+    for vip in vips_of(network.options):
+        if is_retired(network, vip.packed):
+            what = f"network {network.name} has the virtual address {vip}, which cannot move"
+            raise Conflict(f"{what}; nothing was changed", shell.recreate_advice(network.name))
+
+
+def _kubernetes_error(network: Network) -> Conflict:
+    return Conflict(
+        f"the pod network {network.name} cannot move to another subnet, because Kubernetes has its own copy "
+        "of the pod range, which meshd cannot change; nothing was changed",
+        "create a second pod network, and move the pods to it (see docs/runtimes/kubernetes.md)",
+    )
+
+
+def _check_pairs(layout: AddressLayout, active: Sequence[Subnet], *, is_adding: bool) -> None:
+    """Raise BadRequest unless every active subnet can give out addresses, and gives the same IP families."""
+    if not active:
+        what = f"network {layout.name} would have no subnet left; nothing was changed"
+        raise BadRequest(what, "add a new subnet in the same command")
+    for subnet in active:
+        if (prefix := ip_network(subnet.cidr)) not in layout.active_prefixes:
+            pairs = (each.prefixes for each in layout.spaces if prefix in each.prefixes)
+            partners = ", ".join(str(each) for pair in pairs for each in pair if each != prefix)
+            raise BadRequest(
+                f"subnet {prefix} is paired with {partners}, and is useless without it; nothing was changed",
+                "retire both subnets of a pair, and add an IPv4 and an IPv6 subnet in their place",
+            )
+    single = [str(each.prefixes[0]) for each in layout.active_spaces if len(each.prefixes) == 1]
+    if is_adding and single and len(single) < len(layout.active_spaces):
+        raise BadRequest(
+            f"the endpoints in {', '.join(single)} would get only one IP family; nothing was changed",
+            f"retire that in the same step: {' '.join(f'--retire-subnet {each}' for each in single)}",
+        )
+
+
+def check_ipv6_has_partner(
+    cluster: Cluster, id_: NetworkId, network: Network, added: Sequence[Prefix]
+) -> None:
+    """Raise BadRequest, with the command that works, if an IPv4 network is to get only an IPv6 subnet."""
+    has = [ip_network(each.cidr) for each in active_subnets(network)]
+    if [each.version for each in added] != [6] or {each.version for each in has} != {4}:
+        return
+    if is_kubernetes(network):
+        raise _kubernetes_error(network)
+    hint = "add a new IPv4 subnet too, and retire the present one"
+    if command := moves.move_command(cluster, id_, has[0], added):
+        hint += f": {command}{''.join(f' --retire-subnet {each}' for each in has[1:])}"
+    what = f"network {network.name} can get IPv6 only by moving to a new pair of subnets; nothing was changed"
+    raise BadRequest(what, hint)
+
+
+def check_member_versions(tables: Tables) -> None:
+    """Raise OldVersion if a member would keep giving out a retired subnet's addresses."""
+    members = (tables.members[host] for host in tables.remaining())
+    if old := sorted(describe_member(each) for each in members if "retire" not in each.facts.features):
+        what = f"cannot retire a subnet: an earlier version of meshd runs on {text_first(old, NAMED_MAX)}"
+        raise OldVersion(f"{what}; nothing was changed", "upgrade meshd there")
+
+
+async def check_containers_have_routes(cluster: Cluster, id_: NetworkId, after: Network) -> list[str]:
+    """Raise Conflict if a running container could not reach those that move. Return warnings."""
+    cidrs = [each.cidr for each in active_subnets(after)]
+    hosts = cluster.endpoints.hosts_on_network(id_) & {cluster.me, *cluster.remaining()}
+    answers, errors = await queries.query_live_hosts(cluster, hosts, UNROUTED, (id_, cidrs))
+    reroute = shell.meshctl("network", "reroute", cluster.network_name(id_))
+    if lacking := {host: names for host, names in answers.items() if names}:
+        names = sorted(name for each in lacking.values() for name in each)
+        raise Conflict(
+            f"network {after.name} has {', '.join(cidrs)}, but no subnet was retired, because running "
+            f"containers lack a route there: {text_first(names, NAMED_MAX)}",
+            f"on {cluster.host_names(lacking)}, run `{reroute}`; then repeat the command",
+        )
+    if not errors:
+        return []
+    what = f"the containers on {cluster.host_names(errors)} may lack a route to the new subnet"
+    return [f"{what} ({min(errors.values())}); see meshctl status there once it answers"]
+
+
+def warnings_about_users(tables: Tables, id_: NetworkId) -> Iterator[str]:
+    """Describe the clients and the policy rules that stop working when containers move."""
+    network = tables.networks[id_]
+    if clients := [each.name for each in moves.remaining(tables, id_) if each.kind == "client"]:
+        yield (
+            f"WireGuard clients cannot reach the new subnet until you move them: "
+            f"{text_first(clients, NAMED_MAX)}"
+        )
+    rules = (item.body for kind in (Kind.RULE, Kind.LOCAL_RULE) for item in tables.store.live(kind))
+    named = {
+        selector
+        for rule in rules
+        if isinstance(rule, Rule) and rule.network == id_
+        for selector in (rule.source, rule.destination)
+        if _overlaps_retired(network, selector)
+    }
+    if named:
+        yield (
+            f"policy rules name {text_first(sorted(named), NAMED_MAX)}, and will not apply to the endpoints "
+            "that move; select those by name or label, and then remove the old rules"
+        )
+
+
+def _overlaps_retired(network: Network, selector: str) -> bool:
+    """Return whether a selector is an address or a prefix that has old addresses, but not all new ones."""
+    with suppress(ValueError):
+        prefix = ip_network(selector)
+        old = any(prefix.overlaps(ip_network(each.cidr)) for each in network.retired)
+        return old and not any(prefix.overlaps(ip_network(each.cidr)) for each in active_subnets(network))
+    return False
