@@ -9,7 +9,7 @@ from world import OPERATOR, OPERATORS_KEY
 
 from meshd.core.wire.keys import parse_keyring
 from meshd.errors import MeshdError
-from meshd.model import Address
+from meshd.model import Address, Item
 from tests.support.cluster import RING
 from tests.support.daemons import Daemon
 from tests.support.years import PATIENCE_S, RefusedError, address_of
@@ -101,6 +101,11 @@ class Machine:
         backends = (await self.ask("GET", "services/web"))["backends"]
         verdict = await self.ask("GET", "policy/test", **{"from": client, "to": "backend", "port": "8000"})
         return verdict["allowed"] and [each["endpoint"] for each in backends] == ["backend"]
+
+
+def records_on(disk, kind):
+    """Return the records of one kind in a backup, including those that later entries replace."""
+    return [each for each in disk.records if isinstance(each, Item) and each.kind == kind]
 
 
 async def found_cluster(lan, count):

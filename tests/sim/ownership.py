@@ -1,35 +1,33 @@
 """Random histories of daemons in memory, in which addresses change their owners.
 
-Hosts attach, join, die, leave, return and are restored, and are forgotten or expelled on both sides of partitions.
-Meanwhile packets are lost and disks are slow. The operator stays within the limits that docs/internals/addresses.md
-states; the steps say how."""
+Hosts attach, join, die, leave and return, and are forgotten on both sides of partitions. Meanwhile packets are lost
+and disks are slow. ownership_restores.py, ownership_expulsions.py and ownership_moves.py add further steps. The
+operator stays within the limits that docs/internals/addresses.md states; the steps say how."""
 
-import ipaddress
 import itertools
 from contextlib import suppress
 
 import trio
-from machines import Machine, agree, found_cluster
+from machines import Machine, agree, found_cluster, records_on
+from ownership_expulsions import Expulsions
+from ownership_moves import Moves
+from ownership_restores import Restores
 
 from meshd.core.state.addresses.allocation import free_space_by_owner
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import SERVICES
 from meshd.core.state.addresses.successors import line_of_succession, successor_of_forgotten
-from meshd.model import Item, Kind, Rank
-from meshd.system.storage.bootcopy import build_store_from_entries
-from tests.support.years import RefusedError, address_of
+from meshd.features.networks.networks import with_granted_subnets
+from meshd.model import Kind
+from tests.support.years import RefusedError
 
-SUBNET = ipaddress.ip_network("10.9.0.0/26")
-USABLE = range(2, SUBNET.num_addresses - 1)
+SUBNET = "10.9.0.0/26"
+FOCUS = 3  # each history takes one group of steps this many times as often as the others
 HOSTS_MIN = 3
 HOSTS_MAX = 6
 NOTICED_S = 15  # by then, a host knows which others have failed
 RECOVERED_S = 150
-
-
-def grants_on(disk):
-    return [each for each in disk.records if isinstance(each, Item) and each.kind == Kind.GRANT]
 
 
 class History:
@@ -41,21 +39,31 @@ class History:
         self.hosts = []  # the members, whether they run or not
         self.left = []  # the hosts that have left, and may rejoin
         self.dead = []  # the hosts that are off for good
-        self.containers = {}  # for each address, the boot id of the host that has last assigned it
-        self.stopped = set()  # the boot ids of hosts that were told to leave, which ends their containers
-        self.backups = {}
-        self.restored = set()  # the hosts that have not learnt yet what their backup lacks
+        self.containers = {}  # for each address, the host, boot id and endpoint of its latest container
+        self.stopped = (
+            set()
+        )  # the boot ids of hosts that were told to leave or expelled, which ends their containers
         self.commands = 0  # how many run in the background
         self.done = []
+        self.restores = Restores(self)
+        self.expulsions = Expulsions(self)
+        self.moves = Moves(self)
+
+    def choose_steps(self):
+        everyday = [
+            self.attach, self.attach, self.attach_in_use, self.attach_in_quiet, self.detach, self.toggle_service,
+            self.partition, self.heal, self.heal, self.change_conditions, self.switch_off, self.switch_on,
+            self.restart, self.join, self.rejoin, self.die, self.forget, self.forget_wrongly, self.leave,
+        ]  # fmt: skip
+        takeovers = [
+            self.grant_and_die, self.grant_and_die, self.forget_on_both_sides, self.interrupt_takeover,
+            self.leave_together,
+        ]  # fmt: skip
+        groups = [takeovers, self.restores.steps, self.expulsions.steps, self.moves.steps]
+        return [*everyday, *itertools.chain(*groups), *self.random.choice(groups) * (FOCUS - 1)]
 
     async def run(self, count):
-        steps = [
-            self.attach, self.attach, self.attach_in_quiet, self.join, self.partition, self.heal, self.heal,
-            self.change_conditions, self.switch_off, self.switch_on, self.restart, self.die, self.forget,
-            self.forget_wrongly, self.expel, self.leave, self.leave_together, self.rejoin, self.toggle_service,
-            self.grant_and_die, self.grant_and_die, self.forget_on_both_sides, self.interrupt_takeover,
-            self.restore, self.restore, self.leave_together,
-        ]  # fmt: skip
+        steps = self.choose_steps()
         try:
             async with trio.open_nursery() as self.nursery:
                 await self.found()
@@ -74,10 +82,11 @@ class History:
         self.lan.delay_s = 0.002
         self.hosts = await found_cluster(self.lan, self.random.randint(1, HOSTS_MAX - 1))
         creator = self.hosts[0]
-        created = await creator.ask("POST", "networks", {"name": "blue", "subnets": [str(SUBNET)]})
+        created = await creator.ask("POST", "networks", {"name": "blue", "subnets": [SUBNET]})
         self.network = bytes.fromhex(created["id"])
         await agree(self.hosts)
-        self.backups = {host: host.back_up() for host in self.hosts}
+        for host in self.hosts:
+            await self.restores.back_up(host)
 
     # --- helpers ----------------------------------------------------------------------------------------------
     def running(self):
@@ -115,6 +124,13 @@ class History:
         ids = {host.cluster.me for host in self.dead}
         await self.until(lambda: all(ids.isdisjoint(host.cluster.alive()) for host in hosts), NOTICED_S)
 
+    async def isolate(self, *side):
+        """Cut hosts off, and wait until the others have noticed."""
+        self.split(*side)
+        ids = {host.cluster.me for host in side}
+        others = [host for host in self.running() if host not in side]
+        await self.until(lambda: all(ids.isdisjoint(host.cluster.alive()) for host in others), NOTICED_S)
+
     async def calm_down(self):
         """End all faults, and let the hosts agree."""
         self.lan.sides = {}
@@ -125,41 +141,67 @@ class History:
                 await host.boot()
             host.cluster.disk.write_s = 0
         assert await self.until(lambda: not self.commands, RECOVERED_S), "stuck: a command does not end"
-        await agree(self.hosts)
+        await self.expulsions.settle()
+        self.moves.check_agreement()
         self.check()
 
+    async def gather(self, count):
+        """Calm down, and return at least ``count`` members in a random order."""
+        await self.calm_down()
+        while len(self.hosts) < count:
+            await self.join(self.hosts[0])
+            await self.calm_down()
+        return self.random.sample(self.hosts, len(self.hosts))
+
     def may_remove(self, hosts):
-        """The limit: the hosts that stay must have heard of each other, and of a restored host's grants."""
+        """The limit: the hosts that stay must have heard of each other."""
         staying = [host for host in self.hosts if host not in hosts]
         ids = {host.cluster.me for host in staying}
         return (
-            not self.restored
+            self.restores.may_remove(hosts)
+            and self.expulsions.may_remove(hosts)
             and any(host.daemon.is_running for host in staying)
             and all(ids <= host.cluster.remaining() for host in staying)
         )
 
-    def indices(self, host, owner):
-        blocks = host.cluster.grants.owned(self.network, owner.cluster.me)
-        return [index for block in blocks for index in range(block.start, block.end) if index in USABLE]
+    def spaces(self, host):
+        """Return the ranges of indices that ``host`` knows."""
+        if self.network not in host.cluster.networks:
+            return ()
+        record = host.cluster.store.get(Kind.NETWORK, self.network)
+        return AddressLayout.of(with_granted_subnets(host.cluster, record)).spaces
+
+    def addresses(self, host):
+        """Return the addresses in the blocks of ``host``."""
+        return [
+            space.text(index)
+            for space in self.spaces(host)
+            for block in host.cluster.grants.owned(self.network, host.cluster.me)
+            for index in range(*space.part(block.start, block.end))
+            if not space.why_reserved(index)
+        ]
+
+    def in_use(self):
+        """Return the addresses of the containers that run."""
+        boots = {host.cluster.boot_id for host in self.running()} - self.stopped
+        return [ip for ip, (_, boot, _) in self.containers.items() if boot in boots]
 
     def owners(self, host):
         return {owner for owner, _ in host.cluster.grants.blocks(self.network)}
 
-    def lost_grants(self, host, disk):
-        """Return the ids of the grants that ``host`` has made, and that ``disk`` lacks."""
-        known = (item for other in self.hosts + self.left for item in grants_on(other.back_up()))
-        return {item.id for item in known if item.body.donor == host.cluster.me} - {
-            item.id for item in grants_on(disk)
-        }
-
     # --- what must always hold --------------------------------------------------------------------------------
     def check(self):
-        self.restored = {host for host in self.restored if self.lost_grants(host, host.back_up())}
+        stops = [host for host in self.hosts if host.cluster.left.is_set()]
+        assert all(host.cluster.boot_id in self.stopped for host in stops), "lost: a member's daemon stops"
         book = GrantBook()
-        for host in self.hosts:
-            for item in grants_on(host.back_up()):
-                book.add(item)
-        names = {host.cluster.me: host.name for host in self.hosts + self.left + self.dead}
+        for host in itertools.filterfalse(self.expulsions.may_be_stolen, self.hosts):
+            for item in records_on(host.back_up(), Kind.GRANT):
+                if not self.expulsions.is_withdrawn(item):
+                    book.add(item)
+        names = {
+            host.cluster.me: host.name
+            for host in self.hosts + self.left + self.dead + self.expulsions.thieves
+        }
         twice = [
             f"{names.get(each.donor)} grants index {each.start} to {[*map(names.get, each.holders)]}"
             for each in book.quarantined(self.network)
@@ -175,18 +217,49 @@ class History:
             view = cluster.store.digest, frozenset(cluster.remaining()), len(cluster.grants)
             assert heirs.setdefault(view, chosen) == chosen, "duplicate: hosts disagree about an heir"
 
-    async def start_container(self, host, index=None):
-        if host in self.restored:  # the limit: a restored host attaches containers without asking its peers
-            return
+    async def start_container(self, host, ip=None):
+        """Attach an endpoint, and return its addresses. Raises RefusedError."""
+        if not self.restores.may_attach(host):
+            return []
         boot = host.cluster.boot_id
-        ip = address_of(await host.attach(next(self.names), index and str(SUBNET[index])))
-        boots = {each.cluster.boot_id for each in self.running()} - self.stopped
-        assert self.containers.get(ip) not in boots, f"duplicate: {ip} is assigned twice"
-        self.containers[ip] = boot
+        endpoint = await host.attach(next(self.names), ip)
+        ips = [each.partition("/")[0] for each in endpoint["ips"]]
+        if boot not in self.stopped and not self.expulsions.may_be_stolen(host):
+            twice = {*ips} & {*self.in_use()}
+            assert not twice, f"duplicate: {twice} is assigned twice"
+            self.containers |= dict.fromkeys(ips, (host, boot, endpoint["id"]))
+        return ips
+
+    async def stop_container(self, ip):
+        container = host, _, endpoint = self.containers[ip]
+        self.containers = {ip: each for ip, each in self.containers.items() if each != container}
+        await host.ask("DELETE", f"endpoints/{endpoint}")
+
+    def ask_for(self, hosts, ips):
+        """Let each of ``hosts`` try to start a container with each of these fixed addresses."""
+        for host, ip in itertools.product(hosts, ips):
+            self.start(self.start_container, host, ip)
 
     # --- single events ----------------------------------------------------------------------------------------
     async def attach(self, host):
-        self.start(self.start_container, host, self.random.choice((None, self.random.choice(USABLE))))
+        ip = self.random.choice([None, *self.some(self.addresses(self.random.choice(self.hosts)))[:1]])
+        self.start(self.start_container, host, ip)
+
+    async def attach_in_use(self, host):
+        """Ask for the address of a container whose record was lost on its way to the other hosts."""
+        owner = self.random.choice(self.running())
+        ips = self.some(self.addresses(owner))[:1]
+        sides = self.lan.sides
+        self.split(owner)
+        self.ask_for([owner], ips)
+        await trio.sleep(0.1)
+        self.lan.sides = sides
+        self.ask_for([host], ips)
+
+    async def detach(self, _):
+        for ip in self.some(self.in_use())[:1]:
+            with suppress(RefusedError):
+                await self.stop_container(ip)
 
     async def attach_in_quiet(self, host):
         """Check that a host gets an address if it reaches an owner of free ones, whichever others are off."""
@@ -200,20 +273,25 @@ class History:
         in_step = ours.store.digest == theirs.store.digest and self.network in ours.networks
         if not (in_step and self.lan.reached(host.daemon, owner.address)):
             return False
-        space = AddressLayout.of(ours.store.get(Kind.NETWORK, self.network)).spaces[0]
-        free = {each.owner: each.free for each in free_space_by_owner(space, theirs.grants, theirs.usage)}
         resting = theirs.usage.of(self.network).unavailable_indices(trio.current_time())
+
+        def has_free(space):
+            holdings = free_space_by_owner(space, theirs.grants, theirs.usage)
+            blocks = theirs.grants.owned(self.network, theirs.me)
+            return any(each.owner == theirs.me and each.free for each in holdings) and any(
+                index not in resting and not space.why_reserved(index)
+                for block in blocks
+                for index in range(*space.clip_to_auto_range(block.start, block.end))
+            )
+
         return (
             theirs.me in ours.alive()
-            and free.get(theirs.me)
-            and {*self.indices(owner, owner)} - resting
+            and any(map(has_free, self.spaces(owner)))
             and not (ours.alarms.allocation_stop_reason or theirs.alarms.allocation_stop_reason)
             and not theirs.node.freshness.waiting_for(trio.current_time())
         )
 
     async def toggle_service(self, host):
-        if host in self.restored:
-            return
         if await host.ask("GET", "services"):
             self.start(host.ask, "DELETE", "services/web")
         else:
@@ -248,8 +326,12 @@ class History:
             return None
         host = Machine(self.lan, next(self.numbers))
         self.lan.sides[host.address] = self.lan.sides.get(member.address)
-        await host.join(member)
+        try:
+            await host.join(member)
+        except RefusedError:  # the member has not got the key of the latest expulsion yet
+            return None
         self.hosts.append(host)
+        self.expulsions.note_join(host, member)
         if await self.until(lambda: self.network in host.cluster.networks, NOTICED_S):
             return host
         self.bury(host)
@@ -261,15 +343,19 @@ class History:
             self.hosts.append(host)
             self.lan.sides[host.address] = self.lan.sides.get(member.address)
             await host.boot()
+            self.expulsions.note_join(host, member)
+            with suppress(RefusedError):
+                await host.use_new_token(member)
             host.cluster.node.use_seeds([each.address for each in self.hosts])
             await self.until(lambda host=host: host.cluster.me in member.cluster.alive(), NOTICED_S)
 
     def bury(self, *hosts):
         for host in hosts:
             host.switch_off()
-            (self.hosts if host in self.hosts else self.left).remove(host)
+            for group in (self.hosts, self.left, self.expulsions.thieves):
+                if host in group:
+                    group.remove(host)
             self.dead.append(host)
-            self.backups.pop(host, None)
 
     async def die(self, *hosts):
         if self.may_remove(hosts):
@@ -283,20 +369,10 @@ class History:
 
     async def forget_wrongly(self, by):
         """Try to forget the members, which may run: only with --fenced if they seem to be up."""
-        for id_ in (host.cluster.me for host in self.hosts):
+        for id_ in [host.cluster.me for host in self.hosts if host.cluster.me not in by.cluster.forgotten]:
             with suppress(RefusedError):
                 await by.ask("POST", "forget", {"host": id_.hex(), "fenced": id_ in by.cluster.alive()})
             assert id_ not in by.cluster.forgotten, "duplicate: a host that may run is forgotten"
-
-    async def expel(self, by):
-        """Expel the host that died last, even if it is forgotten. Hosts that have left are then shut out."""
-        if self.dead and self.dead[-1].cluster.me not in by.cluster.node.authority.expelled:
-            await self.calm_down()
-            with suppress(RefusedError):
-                await by.expel(self.dead[-1].cluster.me.hex())
-                self.bury(*self.left)
-                self.backups.clear()
-                await trio.sleep(3)
 
     async def leave(self, *hosts):
         """Return the answers of the hosts that have left."""
@@ -318,7 +394,7 @@ class History:
         await self.until(lambda: not host.daemon.is_running, NOTICED_S)
         self.hosts.remove(host)
         self.left.append(host)
-        self.backups.pop(host, None)
+        self.restores.discard_backups(host)
         return answer
 
     # --- events that come together ----------------------------------------------------------------------------
@@ -340,28 +416,22 @@ class History:
             await self.calm_down()
             assert self.owners(staying).isdisjoint(host.cluster.me for host in leaving), "lost: with a leaver"
 
-    async def grant_and_die(self, member):
-        """Grant an address that no third host hears of. The others forget the owner, and ask for it too."""
-        await self.calm_down()
-        for _ in range(4 - len(self.hosts)):
-            await self.join(member)
-        await self.calm_down()
-        hosts = self.random.sample(self.hosts, len(self.hosts))
-        owner, taker, *others = sorted(hosts, key=lambda host: not self.indices(host, host))
-        if not self.indices(owner, owner):
-            return
-        index = self.random.choice(self.indices(owner, owner))
-        if (
-            self.random.random() < 0.5
-        ):  # the others then notice the owner's failure, but not the taker's absence
-            self.split(owner)
-            await self.until(
-                lambda: all(owner.cluster.me not in each.cluster.alive() for each in others), NOTICED_S
-            )
+    async def grant_unseen(self):
+        """Grant an address that no third host hears of. Return it, its donor, and the third hosts."""
+        hosts = await self.gather(4)
+        owner, taker, *others = sorted(hosts, key=lambda host: not self.addresses(host))
+        ips = self.some(self.addresses(owner))[:1]
+        # The others notice the owner's failure but not the taker's absence, or both, or neither.
+        await self.isolate(*self.random.choice(([], [owner], [owner], [owner, taker])))
         self.split(owner, taker)
         await self.until(lambda: owner.cluster.me in taker.cluster.alive(), NOTICED_S)
-        self.start(self.start_container, taker, index)
+        self.ask_for([taker], ips)
         await trio.sleep(0.2)
+        return ips, owner, others
+
+    async def grant_and_die(self, _):
+        """The hosts that have missed a grant forget its donor, and ask for the address too."""
+        ips, owner, others = await self.grant_unseen()
         await self.die(owner)
         await self.notice_failures(others)
         # The taker returns before or after the others have forgotten the owner, or just when they do.
@@ -371,13 +441,15 @@ class History:
         self.split()
         await self.forget(others[0])
         await self.pause()
-        for host in others:
-            self.start(self.start_container, host, index)
+        self.ask_for(others, ips)
 
     async def lose_the_heirs(self, host):
         book = host.cluster.grants
-        owner, block = self.random.choice([*book.blocks(self.network)])
-        line = {owner, *line_of_succession(book, block.grant)}
+        line = {
+            each
+            for owner, block in self.some([*book.blocks(self.network)])[:1]
+            for each in (owner, *line_of_succession(book, block.grant))
+        }
         for _ in range(2):
             await self.join(host)
         await self.die(*(each for each in self.hosts if each.cluster.me in line))
@@ -400,39 +472,6 @@ class History:
         await self.pause(1)
         fault = self.random.choice((self.partition, self.switch_off, self.restart, self.die, self.leave))
         await fault(self.random.choice(self.running()))
-
-    async def restore(self, host):
-        """Restore a backup, and let a new host ask it for addresses before any other host reaches it.
-
-        The limit: the hosts that the backup knows must have heard of the grants that it lacks."""
-        await self.calm_down()
-        backup = self.backups.setdefault(host, host.back_up())
-        others = [each for each in self.hosts if each is not host]
-        given = self.some(self.indices(host, host))[:1]
-        for index in given:
-            self.start(self.start_container, self.random.choice(others), index)
-        await self.calm_down()
-        members = build_store_from_entries(backup.records, b"").all(Kind.MEMBER)
-        knew = {each.id for each in members if each.version.counter != Rank.LEFT}
-        if self.restored or knew.isdisjoint(each.cluster.me for each in others):
-            del self.backups[host]
-            return
-        host.switch_off()
-        self.split(host)
-        await host.boot(backup)
-        self.restored.add(host)
-        if self.random.random() < 0.3:
-            await self.restart(host)
-        if new := await self.join(host):
-            await self.pause(20)
-            for index in given:
-                self.start(self.start_container, new, index)
-            await self.pause()
-            if self.random.random() < 0.4:
-                await self.take_out(host)
-                self.bury(host)
-                self.restored.clear()
-                await self.calm_down()
 
     # --- the end ----------------------------------------------------------------------------------------------
     async def recover(self):

@@ -16,11 +16,11 @@ from tests.support.years import NOTICED_S, RefusedError, address_of
 JOBS_S = 40  # by then, each periodic job has run
 DECIDING = (
     "meshd.core.state.addresses", "meshd.core.node", "meshd.features.hosts", "meshd.features.addresses",
-    "meshd.features.networks", "meshd.system.agent.tables",
+    "meshd.features.networks", "meshd.system.agent",
 )  # fmt: skip
 
 
-@pytest.mark.seeds(10)
+@pytest.mark.seeds(12)
 def test_every_address_keeps_exactly_one_owner_while_hosts_come_and_go(seed, simulate, monkeypatch):
     shuffle_sets(monkeypatch, Random(seed), DECIDING)
     simulate(lambda lan: History(lan).run(size(30, soak=60)))
@@ -207,7 +207,7 @@ def test_removed_services_address_waits_for_the_services_creator(simulate):
 def block_owners(host):
     cluster = host.cluster
     (network,) = (id_ for id_, each in cluster.networks.items() if each.name == "blue")
-    return {cluster.host_name(owner) for owner, _ in cluster.grants.blocks(network)}
+    return {owner and cluster.host_name(owner) for owner, _ in cluster.grants.blocks(network)}
 
 
 @pytest.mark.parametrize("count", [2, 3])
