@@ -59,6 +59,7 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     volume: Short = (
         ""  # where a Docker container keeps data that stays on its host (services/compose/volumes.py)
     )
+    admits_clients: bool = False  # an attached host accepts WireGuard clients' packets (hostguard.py)
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):

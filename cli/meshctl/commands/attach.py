@@ -115,6 +115,7 @@ namespace_options = combine_options(
 @click.argument("network", type=NETWORK, default=DEFAULT_NETWORK)
 @namespace_options
 @click.option("--host", is_flag=True, help="Attach this host itself to an overlay, until it is detached.")
+@click.option("--clients", is_flag=True, help="With --host: let WireGuard clients reach this host too.")
 @click.option("--tap", type=IFNAME, metavar="DEVICE", help="Attach the virtual machine behind this tap.")
 @click.option(
     "--takeover",
@@ -144,14 +145,16 @@ def attach(
     is already attached, nothing changes and the existing endpoint is printed.
 
     With --host, this host's programs and the network's endpoints can reach each other, also after a reboot.
-    The endpoint then has the host's name by default, and takes only --name, --alias and --ip. Repeat the
-    command to change its name or aliases.
+    The endpoint then has the host's name by default, and takes only --name, --alias, --ip and --clients.
+    Repeat the command to change its name or aliases. A repeat without --clients shuts clients out again.
 
     With --tap, give the MAC of the guest's own interface with --mac. The guest gets its IPv4 address by DHCP,
     and an IPv6 address only with --ip. Its endpoint ends when the tap is deleted.
     """
     tap = options["tap"]
     require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid, "--host": host, "--tap": tap})
+    if not host and options.pop("clients"):
+        raise WrongUsage("--clients can be used only with --host", "meshctl attach --help")
     if tap is not None:
         _attach_guest(invocation, network, options)
         return
@@ -228,6 +231,10 @@ def _attach_host(invocation: Invocation, network: str, options: dict[str, Any]) 
         f"every endpoint on {endpoint['network']} can now reach this host's published ports, and all its "
         f"programs that listen on every address or the new one (at present: {ports})"
     )
+    if options["clients"]:
+        note("that includes the network's WireGuard clients, also those that are added later")
+    else:
+        note("WireGuard clients are the exception; to admit them, repeat the command with --clients")
     ips = " and ".join(each.partition("/")[0] for each in endpoint["ips"])
     note(f"policy cannot isolate a host; to limit access, filter packets for {ips} in the host's firewall")
     warn(*endpoint["warnings"])

@@ -40,7 +40,7 @@ def client() -> None:
     """Let laptops and phones join a network with plain WireGuard.
 
     A client is an ordinary endpoint: it resolves names, calls services and obeys the network's policy. It
-    reaches neither other networks nor the hosts.
+    reaches no other network, and only the hosts that ran `meshctl attach NETWORK --host --clients`.
     """
 
 

@@ -148,7 +148,7 @@ reach the other's members with this host's address.
 _INET = """\
 	chain m_raw {
 		type filter hook prerouting priority raw; policy accept;
-		iifname "HOSTS*" CLEAR_GUARDED # with @m_own
+		iifname "HOSTS*" CLEAR_LABELS # with @m_own
 		iifname "BRIDGES*" goto m_loopback
 		udp dport VXLAN_PORT accept
 		iif "lo" accept
@@ -526,6 +526,7 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
     placeholders = {
         "SET_GUARDED": marks.nft_set_bits(marks.GUARDED),
         "CLEAR_GUARDED": marks.clear_bits_statement(marks.GUARDED),
+        "CLEAR_LABELS": marks.clear_bits_statement(marks.GUARDED | marks.JUDGED_IN),  # guard.py, barrier.py
         "STAMP": f"{guard.STAMP:#x}",
         "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
         "CLOSED_UDP": _format_port_set({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),

@@ -20,6 +20,7 @@ from meshd.features.clients import firewall
 from meshd.features.clients.context import ClientContext
 from meshd.features.clients.listing import PENDING, ClientShape, describe, list_all
 from meshd.features.clients.records import ClientId
+from meshd.features.endpoints import hostguard
 from meshd.features.endpoints.request import EndpointName
 from meshd.features.networks import encryption, networks
 from meshd.model import ID_BYTES, Address, Client, Endpoint, Item, Network, Port
@@ -82,7 +83,7 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
         id_ = existing or cluster.entropy(ID_BYTES)
         new = existing is None
         if new:
-            check_has_no_hosts(
+            check_hosts_can_refuse(
                 cluster, (cluster.endpoints[each] for each in cluster.endpoints.on(network.id))
             )
             networks.check_takes_endpoints(cluster, networks.settings_from_record(network))
@@ -133,16 +134,19 @@ def check_supports_clients(facts: Network) -> None:
         raise BadRequest(what + UNCHANGED, "use a network without --host-access and --kubernetes")
 
 
-def check_has_no_hosts(tables: Tables, endpoints: Iterable[Endpoint]) -> None:
-    """Raise Conflict if one of a network's endpoints is a host's own."""
+def check_hosts_can_refuse(tables: Tables, endpoints: Iterable[Endpoint]) -> None:
+    """Raise Conflict if one of a network's endpoints is that of a host that runs 0.2.2314 or earlier."""
     for each in endpoints:
-        if kind_of(each) is EndpointKind.HOST:
+        if kind_of(each) is not EndpointKind.HOST:
+            continue
+        member = tables.members.get(each.host)
+        if member is None or hostguard.CAPABILITY not in member.facts.features:
             network = tables.network_name(each.network)
             host = tables.host_name(each.host)
             raise Conflict(
-                f"{host} is attached to network {network}, and a client must not reach a host{UNCHANGED}",
-                "add the containers that the client must reach to a second network, and add the client to "
-                f"that; or on {host}, run: {shell.meshctl('detach', network, '--host')}",
+                f"{host} is attached to network {network}, and its version of meshd cannot share a network "
+                f"with clients{UNCHANGED}",
+                f"upgrade meshd on {host}; or there, run: {shell.meshctl('detach', network, '--host')}",
             )
 
 

@@ -136,7 +136,7 @@ class ClientSection(Section):
             target = self._networks.targets[request.network]
             with source.at(*place):
                 add.check_supports_clients(target.network)
-                add.check_has_no_hosts(cluster, target.remaining_endpoints())
+                add.check_hosts_can_refuse(cluster, target.remaining_endpoints())
                 add.check_name_unused(cluster, request.network, request.name, target.remaining_endpoints())
                 if request.port is None:
                     continue

@@ -114,11 +114,15 @@ def is_lasting(tables: Tables, id_: EndpointId) -> bool:
     return tables.attachments[id_].owner == LASTING_OWNER or (network is not None and not network.host_access)
 
 
-async def make_lasting(cluster: Cluster, id_: EndpointId, name: str | None, aliases: Iterable[str]) -> None:
+async def make_lasting(
+    cluster: Cluster, id_: EndpointId, name: str | None, aliases: Iterable[str], *, admits_clients: bool
+) -> None:
     """Mark this host's endpoint, and replace its name or aliases if given. Hold ``host_access_lock``."""
     endpoint = cluster.endpoints[id_]
     aliases = (*dict.fromkeys(aliases),) or endpoint.aliases
-    named = msgspec.structs.replace(endpoint, name=name or endpoint.name, aliases=aliases)
+    named = msgspec.structs.replace(
+        endpoint, name=name or endpoint.name, aliases=aliases, admits_clients=admits_clients
+    )
     marked = msgspec.structs.replace(cluster.attachments[id_], owner=LASTING_OWNER)
     await _rewrite_records(cluster, id_, named, marked)
 

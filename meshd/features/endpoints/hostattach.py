@@ -16,11 +16,12 @@ from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.names import name_and_aliases
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.lan import LAN_DRIVERS
-from meshd.errors import BadRequest, Conflict
+from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import hostaccess, hostchecks
 from meshd.features.endpoints.attach import attach
 from meshd.features.endpoints.context import EndpointContext
+from meshd.features.endpoints.hostguard import HostGuard
 from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.features.endpoints.request import (
     Aliases,
@@ -33,22 +34,24 @@ from meshd.features.endpoints.request import (
 )
 from meshd.features.endpoints.views import EndpointDescriber, EndpointShape
 from meshd.features.networks import networks
-from meshd.model import HOST_NETNS, Network, NetworkId, text_first, text_id
+from meshd.model import HOST_NETNS, Network, NetworkId, text_id
 from meshd.system.agent.hooks import OK
-from meshd.system.agent.tables import Tables
 from meshd.system.http.route import CreateResult, RequestContext, Route
 
-CLIENTS_NAMED = 3
 UNCHANGED = "; nothing was changed"
 
 
 class HostAttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of POST /v1/host-endpoints. By default, the endpoint has the host's name."""
+    """The body of POST /v1/host-endpoints. By default, the endpoint has the host's name.
+
+    With ``clients``, the network's WireGuard clients may reach the host. A request without it shuts them out.
+    """
 
     network: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     name: EndpointName | None = None
     aliases: Aliases = ()
     ips: RequestedIps = ()
+    clients: bool = False
 
 
 class HostEndpointShape(EndpointShape, frozen=True):
@@ -56,8 +59,10 @@ class HostEndpointShape(EndpointShape, frozen=True):
 
     ``listening`` has the ports, such as "22/tcp", on which the host's programs now accept traffic for the
     endpoint's addresses. ``warnings`` says what may keep the endpoint from working as expected.
+    ``clients`` is true if the network's WireGuard clients may reach the host.
     """
 
+    clients: bool
     listening: list[str]
     warnings: list[str]
 
@@ -75,25 +80,31 @@ class HostDetachedShape(msgspec.Struct, frozen=True):
 
 
 async def attach_host(ctx: EndpointContext, request: HostAttachRequest) -> AttachedEndpoint:
-    """Give this host a lasting endpoint, or rename the one that it has. Raises as ``attach`` does."""
+    """Give this host a lasting endpoint, or change the one that it has. Raises as ``attach`` does."""
     cluster = ctx.cluster
     network = networks.find_by_name_or_id(cluster, request.network)
     facts = networks.settings_from_record(network)
     _check_supports_hosts(facts)
+    if request.clients and facts.host_access:
+        what = f"--clients has no use on network {facts.name}: with --host-access, it cannot have clients"
+        raise BadRequest(what + UNCHANGED, "omit the option, or use a network without --host-access")
     blocks = await cluster.hooks.host_endpoint_alarms(network.id, facts)
     async with cluster.locks.host_access_lock(network.id):
         mine, _ = hostaccess.find_host_endpoint(cluster, network.id)
         wanted = AttachRequest(network.id.hex(), Netns(HOST_NETNS), names.host(network.id), ips=request.ips)
         if mine is None:
-            _check_has_no_clients(cluster, network.id)
             _refuse_blocks(blocks)
             name = request.name or _default_name(ctx, network.id)
             wanted = msgspec.structs.replace(wanted, name=name, aliases=request.aliases)
         found = await attach(ctx, CheckedRequest(wanted, mac=None, published=(), allow=()))
-        await hostaccess.make_lasting(cluster, found.id, request.name, request.aliases)
+        await hostaccess.make_lasting(
+            cluster, found.id, request.name, request.aliases, admits_clients=request.clients
+        )
         endpoint = cluster.endpoints[found.id]
     shared = (_name_clash(ctx, network.id, name) for name in name_and_aliases(endpoint))
     warnings = (*found.warnings, *filter(None, shared), *(each.text for each in blocks))
+    if found.endpoint.admits_clients and not request.clients:
+        warnings += ("WireGuard clients no longer reach this host; to admit them again, add --clients",)
     return found._replace(endpoint=endpoint, warnings=warnings)
 
 
@@ -143,35 +154,36 @@ def _check_supports_hosts(network: Network) -> None:
     raise BadRequest(f"a host cannot be attached to network {network.name}: {problem}{UNCHANGED}", hint)
 
 
-def _check_has_no_clients(tables: Tables, network: NetworkId) -> None:
-    """Raise Conflict if the network has WireGuard clients, which must reach no host."""
-    endpoints = (tables.endpoints[id_] for id_ in tables.endpoints.on(network))
-    if clients := sorted(each.name for each in endpoints if kind_of(each) is EndpointKind.CLIENT):
-        name = tables.network_name(network)
-        raise Conflict(
-            f"network {name} has WireGuard clients ({text_first(clients, CLIENTS_NAMED)}), "
-            f"which must not reach a host{UNCHANGED}",
-            "add the containers that the host must reach to a second network, and attach the host to that; "
-            f"or remove the clients: {shell.meshctl('client', 'rm', name, clients[0])}",
-        )
-
-
 async def _attach_host(
-    ctx: EndpointContext, resolver: Resolver, call: RequestContext, body: HostAttachRequest
+    ctx: EndpointContext,
+    resolver: Resolver,
+    host_guard: HostGuard,
+    call: RequestContext,
+    body: HostAttachRequest,
 ) -> CreateResult[HostEndpointShape]:
     """Give this host an endpoint of its own on an overlay network.
 
-    The endpoint survives reboots. If it exists, it gets the name and the aliases that the request has.
+    The endpoint survives reboots. If it exists, it gets the name, the aliases and the setting for clients
+    that the request has.
     """
     cluster = ctx.cluster
     found = await reclaim_and_retry(ctx, lambda: attach_host(ctx, body))
+    await cluster.reconciler.settled()
+    if error := host_guard.ruleset.error:
+        what = f"this host is attached, but the rules that limit access to it are not in force: {error.what}"
+        raise Unavailable(what, error.hint or "repeat the command; meshd also keeps trying")
     shown = EndpointDescriber(cluster, resolver).show(found.id, found.endpoint)
     resolver.directory.publish([found.id])  # or else the host's resolver might cache a negative answer
     warnings = [*found.warnings]
     if (lookup := await hostchecks.check_names(cluster, found.endpoint)).state != OK:
         warnings.append(f"{lookup.detail}; run: {lookup.remedy}" if lookup.remedy else lookup.detail)
     listening = await hostchecks.listening_ports(cluster, found.endpoint)
-    shape = HostEndpointShape(**msgspec.structs.asdict(shown), listening=listening, warnings=warnings)
+    shape = HostEndpointShape(
+        **msgspec.structs.asdict(shown),
+        clients=found.endpoint.admits_clients,
+        listening=listening,
+        warnings=warnings,
+    )
     return CreateResult(shape, found.created)
 
 

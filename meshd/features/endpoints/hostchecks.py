@@ -32,6 +32,8 @@ async def doctor_findings(cluster: Cluster) -> list[Finding]:
         ports = text_first(await listening_ports(cluster, each), PORTS_NAMED) or "no port"
         addresses = ", ".join(map(text_ip, each.ips))
         detail = f"{each.name} ({addresses}) on {cluster.network_name(each.network)} listens on {ports}"
+        if each.admits_clients:
+            detail += ", also for WireGuard clients"
         found.append(Finding("attached host", OK, detail))
     if endpoints:
         found.append(await check_names(cluster, endpoints[0]))

@@ -1,9 +1,9 @@
 """Limits what reaches a host through its own endpoint on an overlay: the tables ``meshd_host``.
 
-WireGuard clients must reach no host. `attach --host` and `client add` refuse each other, but a network can
-get both anyway: at the same moment, or during a partition. So the attached host drops the clients' packets
-itself. The reconciler writes these elements before a client's FDB entry, without which the bridge accepts
-none of its frames.
+The host drops the packets of WireGuard clients, unless it was attached with --clients. The reconciler writes
+these elements before a client's FDB entry, without which the bridge accepts none of its frames. So a client
+that this host has not heard of is shut out too. While there are clients to drop, the host's bridge port is
+behind the policy barrier (plan/barrier.py), which closes it if these rules disappear.
 
 The endpoint also accepts packets only for its own addresses. Otherwise a container on any host could use it
 as a router to this host's other addresses and LAN. Networks with --host-access have neither limit.
@@ -13,20 +13,18 @@ accept them on every interface.
 """
 
 from collections.abc import Iterator
+from itertools import product
 
-from meshd import shell
-from meshd.alarms import AlarmKind
-from meshd.core.plan import names
-from meshd.core.plan.elements import SetSpec, set_name_for_ip
+from meshd.core.plan import barrier, marks, names
+from meshd.core.plan.elements import SetElementKey, SetSpec, set_name_for_ip
 from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.store import Change
-from meshd.model import Endpoint, EndpointId, Kind, NetworkId, text_first
+from meshd.model import Endpoint, EndpointId, Kind, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 
-ALARM = AlarmKind("client-beside-host", check="clients")
-CLIENTS_NAMED = 3
+CAPABILITY = "host-clients"  # 0.2.2314 drops clients' packets too, but has no barrier for them
 
 _SETS = {
     "addresses4": SetSpec("inet", ("ipv4_addr",)),
@@ -36,8 +34,10 @@ _SETS = {
     "macs": SetSpec("bridge", ("ether_addr",), optional=True),
     "own4": SetSpec("bridge", ("ether_addr", "ipv4_addr")),
     "own6": SetSpec("bridge", ("ether_addr", "ipv6_addr")),
-    "clients4": SetSpec("bridge", ("ipv4_addr",)),
-    "clients6": SetSpec("bridge", ("ipv6_addr",)),
+    # A client's address, and this host's address on the client's network.
+    "refused4": SetSpec("bridge", ("ipv4_addr", "ipv4_addr"), optional=True),
+    "refused6": SetSpec("bridge", ("ipv6_addr", "ipv6_addr"), optional=True),
+    "barred_in": barrier.SETS["barred_in"]._replace(optional=True),
 }
 # A chain of the type nat sees only a connection's first packet, and none of the host's own connections.
 _INET = """\
@@ -47,33 +47,38 @@ _INET = """\
 		ip6 daddr @m_addresses6 iifname . ip6 daddr != @m_inside6 drop
 	}
 """
-# The chain runs before services readdress frames, and before br_netfilter translates published ports.
-_BRIDGE = """\
-	chain m_prerouting {
+# The first chain runs before services readdress frames, and before br_netfilter translates published ports.
+# It refuses clients whatever the destination MAC, because the gateway also leads to the host's address.
+_BRIDGE = f"""\
+	chain m_prerouting {{
 		type filter hook prerouting priority filter + 5; policy accept;
+		ip saddr . ip daddr @m_refused4 drop
+		ip6 saddr . ip6 daddr @m_refused6 drop
 		ether daddr @m_macs goto m_to_host
-	}
+	}}
 
-	chain m_to_host {
-		ip saddr @m_clients4 drop
-		ip6 saddr @m_clients6 drop
+	chain m_postrouting {{
+		type filter hook postrouting priority srcnat; policy accept;
+		oifname @m_barred_in {marks.nft_set_bits(marks.JUDGED_IN)}
+	}}
+
+	chain m_to_host {{
 		ether daddr . ip daddr @m_own4 accept
 		ether daddr . ip6 daddr @m_own6 accept
 		ip6 daddr fe80::/64 accept
 		ether type != arp drop
-	}
+	}}
 """
 
 
 class HostGuard:
-    """Keeps the tables' set elements, and reports the clients that it blocks."""
+    """Keeps the tables' set elements."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.ruleset = Ruleset("host", _SETS, {"inet": _INET, "bridge": _BRIDGE})
         self._own: dict[EndpointId, Endpoint] = {}
         self._clients: dict[EndpointId, Endpoint] = {}  # those of all hosts
-        self._blocked: dict[NetworkId, list[Endpoint]] = {}  # the clients where this host is attached
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the endpoints of this host and of clients."""
@@ -83,8 +88,6 @@ class HostGuard:
                 Kind.NETWORK: lambda change: self._update_elements(change.key.id),
             },
             rulesets=[self.ruleset],
-            on_record={Kind.ENDPOINT: lambda _: self._update_alarm()},
-            tasks=[self._report_at_start],
         )
 
     def _index_endpoint(self, change: Change) -> None:
@@ -103,7 +106,6 @@ class HostGuard:
     def _update_elements(self, network: NetworkId) -> None:
         cluster = self._cluster
         rules = self.ruleset
-        self._blocked.pop(network, None)
         keys = []
         for id_ in self._own.keys() & cluster.endpoints.at(network, cluster.me):
             own = self._own[id_]
@@ -114,28 +116,15 @@ class HostGuard:
             if network not in cluster.networks or not cluster.networks[network].host_access:
                 keys.append(rules.key("macs", own.mac))
                 keys += [rules.key(set_name_for_ip("own", ip), own.mac, ip) for ip in own.ips]
-                if clients := [each for each in self._clients.values() if each.network == network]:
-                    self._blocked[network] = clients
-                    keys += [
-                        rules.key(set_name_for_ip("clients", ip), ip) for each in clients for ip in each.ips
-                    ]
+                keys += self._elements_against_clients(id_, own)
         rules.put(network, dict.fromkeys(keys, b""))
 
-    async def _report_at_start(self) -> None:
-        self._update_alarm()
-
-    def _update_alarm(self) -> None:
-        """Report the clients on this host's networks, since only its firewall keeps them out."""
-        cluster = self._cluster
-        if not (blocked := self._blocked):
-            cluster.alarms.clear(ALARM)
+    def _elements_against_clients(self, id_: EndpointId, own: Endpoint) -> Iterator[SetElementKey]:
+        clients = [each for each in self._clients.values() if each.network == own.network]
+        if own.admits_clients or not clients:
             return
-        network = min(blocked)
-        name = cluster.network_name(network)
-        clients = sorted(each.name for each in blocked[network])
-        summary = (
-            f"this host is attached to network {name}, which also has WireGuard clients "
-            f"({text_first(clients, CLIENTS_NAMED)}); meshd's firewall keeps them from this host"
-        )
-        remedy = shell.meshctl("detach", name, "--host")
-        cluster.alarms.report(ALARM(summary, "remove the clients, or run", remedy=remedy))
+        yield self.ruleset.key("barred_in", names.veth(id_))
+        for client in clients:
+            for source, ip in product(client.ips, own.ips):
+                if len(source) == len(ip):
+                    yield self.ruleset.key(set_name_for_ip("refused", ip), source, ip)

@@ -87,7 +87,7 @@ def remaining(tables: Tables, id_: NetworkId) -> list[RemainingShape]:
 
 def _how_to_move(endpoint: Endpoint, network: str, *, host_access: bool) -> tuple[str, str]:
     """Return an endpoint's kind, and the command or the words that tell how to move it."""
-    attach = shell.meshctl("attach", network, "--host")
+    attach = shell.meshctl("attach", network, "--host", *(["--clients"] if endpoint.admits_clients else []))
     match kind_of(endpoint):
         case EndpointKind.DOCKER:
             return "container", shell.quote_command("docker", "restart", endpoint.name)

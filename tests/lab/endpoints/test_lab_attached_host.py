@@ -14,7 +14,6 @@ from tests.lab.labtools import Attached, long_except, lose_state, reinstall, rel
 from tests.support import advice, releases
 from tests.support.acceleration import accelerate, is_fast
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, br_netfilter_modes, site_in
-from tests.support.laptop import laptop_on
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, answers, ask, connect, exchange
 
@@ -207,51 +206,6 @@ def test_host_has_its_address_on_an_encrypted_network_again_after_a_reboot(opera
     two.start()
     assert_talk(host, db)
     assert two.json("attach", "safe", "--host")["id"] == host.endpoint["id"]
-
-
-@long
-@pytest.mark.remedy("client-beside-host")
-@pytest.mark.parametrize("release", ["0.2.2161", "0.2.1807"])
-def test_client_of_an_older_member_reaches_containers_but_not_the_host(operator, stack, tmp_path, release):
-    one, two = operator.hosts(2, "--ipv6")
-    package = stack.enter_context(released_package(operator.lab, release))
-    laptop = stack.enter_context(laptop_on(operator.lab.id, tmp_path))
-    one.stop()
-    one.start(package)
-    db, web = operator.attach(one, "db"), operator.attach(two, "web", "--publish", "8081:8000")
-    host = attach_host(stack, two)
-    assert_talk(host, db)
-    assert (
-        "connections to port 8001 of db are refused"
-        in two.meshctl("trace", "host2", "db", "--port", "8001").stdout
-    )
-    assert "host2 is attached to network blue" in two.meshctl("client", "add", "blue", "phone").stderr
-
-    def assert_host_is_closed():
-        laptop.reaches(*db.ips, *web.ips)
-        for _ in br_netfilter_modes(operator.lab):
-            for ip in host.ips:
-                with promise("a WireGuard client reaches no host"):
-                    assert not (laptop.pings(ip))
-                    assert not (answers(laptop.ns, ip, 8000))
-                    assert not (answers(laptop.ns, ip, 8081))
-
-    laptop.up(one.meshctl("client", "add", "blue", "laptop").stdout)
-    assert_host_is_closed()
-    assert "keeps clients and hosts apart" in two.meshctl("trace", "laptop", "host2").stdout
-    accelerate(two)
-    assert_host_is_closed()
-    two.run("nft", "flush", "ruleset")
-    wait_for("the repair", 60, lambda: "meshd_host" in two.run("nft", "list", "tables").stdout)
-    assert_host_is_closed()
-    two.stop()
-    assert_host_is_closed()
-    two.start()
-    assert_host_is_closed()
-
-    advice.run(two, advice.printed(two, r"also has WireGuard clients \(laptop\).* or run: (.*)"))
-    advice.ends(two, "WireGuard clients")
-    assert "has WireGuard clients (laptop)" in two.meshctl("attach", "blue", "--host").stderr
 
 
 @long

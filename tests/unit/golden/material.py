@@ -237,6 +237,9 @@ ITEMS: dict[str, Item] = {
     "endpoint-pod": Item(
         Kind.ENDPOINT, b"\x7d" * 16, Version(1, 1, A), Endpoint(NET, A, "db-0.shop.pod", 9, (V4,), MAC, "eth0", pod_uid="6f1c2a9e"), origin=A, seq=25
     ),
+    "endpoint-admits-clients": Item(
+        Kind.ENDPOINT, b"\xc9" * 16, Version(1, 1, A), Endpoint(NET, A, "host1", 9, (V4,), MAC, "mox", admits_clients=True), origin=A, seq=27
+    ),
     "endpoint-volume": Item(
         Kind.ENDPOINT, b"\xb7" * 16, Version(1, 1, A), Endpoint(NET, A, "shop-db-1", 9, (V4,), MAC, "eth", volume="/data"), origin=A, seq=26
     ),

@@ -45,7 +45,7 @@ def ineffective_sysctl_findings(cluster: Cluster) -> Iterator[Finding]:
     networks = {id_: cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks}
     if any(each.name == "timeouts" and each.wanted() for each in rulesets):
         yield from check_half_closed_timeout()
-    if any(each.has_elements_in(barrier.SETS) for each in rulesets):
+    if any(each.name != "host" and each.has_elements_in(barrier.SETS) for each in rulesets):
         yield from check_conntrack_settings()
     if cluster.settings.acceleration.enabled is True:
         for name, value in sysctls.non_default_values(CONNTRACK, _TIMEOUTS_S).items():

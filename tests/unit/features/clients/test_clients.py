@@ -6,6 +6,7 @@ import itertools
 import pytest
 import trio
 
+from meshd.core.state.capabilities import SUPPORTED
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.wire.hostkeys import public_key
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
@@ -14,6 +15,7 @@ from meshd.features.clients.add import ClientRequest, add
 from meshd.features.clients.keeper import DOWN, RESTORED
 from meshd.features.endpoints.detach import detach, release_from_earlier_boots
 from meshd.features.endpoints.hostattach import HostAttachRequest, attach_host
+from meshd.features.endpoints.hostguard import CAPABILITY
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
@@ -139,8 +141,19 @@ async def test_a_network_that_cannot_confine_a_client_is_refused(site, settings)
     assert not site.ctx.table
 
 
-async def test_a_network_with_an_attached_host_is_refused_also_by_apply(site):
+async def test_a_client_beside_an_attached_host_is_applied_and_exported(site):
+    await attach_host(site.two.features.endpoints.ctx, HostAttachRequest("blue", clients=True))
+    await site.apply(entry())
+    exported = (await site.export()).toml
+    assert "[network.blue.client.laptop]" in exported
+    before = dict(site.two.endpoints)
+    await site.apply(exported, prune=True)
+    assert dict(site.two.endpoints) == before
+
+
+async def test_an_attached_host_of_the_previous_release_is_refused_also_by_apply(site):
     await attach_host(site.two.features.endpoints.ctx, HostAttachRequest("blue"))
+    site.world.announce_capabilities(site.two, tuple({*SUPPORTED} - {CAPABILITY}))
     with pytest.raises(Conflict, match="host2 is attached to network blue"):
         await site.add()
     with pytest.raises(MeshdError, match=r"mesh\.toml:.*host2 is attached to network blue"):

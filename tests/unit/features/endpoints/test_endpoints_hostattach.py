@@ -10,7 +10,7 @@ from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, InUse, Unavailable
 from meshd.features.dns import resolvconf
-from meshd.features.endpoints import hostaccess, hostchecks, hostguard
+from meshd.features.endpoints import hostaccess, hostchecks
 from meshd.features.endpoints.detach import detach, release_from_earlier_boots
 from meshd.features.endpoints.hostattach import HostAttachRequest, attach_host
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -51,7 +51,7 @@ async def reboot(host):
 
 def blocked(host):
     rules = host.features.endpoints.host_guard.ruleset
-    return [format_element(each, sets=rules.sets) for each in rules.wanted() if each.set == "clients4"]
+    return [format_element(each, sets=rules.sets) for each in rules.wanted() if each.set == "refused4"]
 
 
 @BOTH_KINDS
@@ -204,30 +204,41 @@ async def test_guard_builds_only_the_changed_networks_elements(monkeypatch):
     assert sum(each.set == "macs" for each in rules.wanted()) == 5
 
 
-async def test_network_with_a_client_is_refused():
+async def test_each_attach_says_anew_whether_clients_are_admitted():
     one, two = (await blue()).hosts
     await attach(one, AttachRequest("blue", Netns(1), CLIENT_IFNAME, "laptop"))
-    with pytest.raises(Conflict, match=r"has WireGuard clients \(laptop\)"):
-        await join(two)
-    assert not two.attachments
+    await join(two)
+    assert blocked(two)
+    admitting = await join(two, clients=True)
+    await reboot(two)
+    assert one.endpoints[admitting.id].admits_clients
+    assert not blocked(two)
+    (warning,) = (await join(two)).warnings
+    assert "clients no longer reach this host" in warning
+    assert blocked(two)
 
 
-async def test_client_from_across_a_partition_is_blocked_and_reported_until_it_is_gone():
+async def test_clients_option_is_refused_on_a_host_access_network():
+    one, _ = (await blue(host_access=True)).hosts
+    with pytest.raises(BadRequest, match="--clients has no use on network blue"):
+        await join(one, clients=True)
+    assert not one.endpoints
+
+
+async def test_client_from_across_a_partition_is_blocked_until_it_is_gone():
     world = await blue()
     one, two = world.hosts
     await create_network(one, NetworkRequest("red"))
     await attach(one, AttachRequest("red", Netns(2), CLIENT_IFNAME, "phone"))
     world.cut_off.add(two.me)
     laptop = await attach(one, AttachRequest("blue", Netns(1), CLIENT_IFNAME, "laptop"))
-    await join(two)
+    host = await join(two)
     world.heal()
-    assert blocked(two) == [text_ip(*laptop.endpoint.ips)]
-    assert two.alarms.is_active(hostguard.ALARM)
+    assert blocked(two) == [f"{text_ip(*laptop.endpoint.ips)} . {text_ip(*host.endpoint.ips)}"]
     assert not one.features.endpoints.host_guard.ruleset.wanted()
 
     await detach(one.features.endpoints.ctx, laptop.id)
     assert not (blocked(two))
-    assert not (two.alarms.is_active(hostguard.ALARM))
 
 
 async def test_listening_ports_are_those_that_the_endpoints_address_reaches():
