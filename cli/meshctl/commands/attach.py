@@ -146,7 +146,8 @@ def attach(
 
     With --host, this host's programs and the network's endpoints can reach each other, also after a reboot.
     The endpoint then has the host's name by default, and takes only --name, --alias, --ip and --clients.
-    Repeat the command to change its name or aliases. A repeat without --clients shuts clients out again.
+    Repeat the command to change its name or aliases, or to leave a retired subnet. A repeat without
+    --clients shuts clients out again.
 
     With --tap, give the MAC of the guest's own interface with --mac. The guest gets its IPv4 address by DHCP,
     and an IPv6 address only with --ip. Its endpoint ends when the tap is deleted.

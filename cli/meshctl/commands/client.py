@@ -32,6 +32,7 @@ CLIENTS = ListTable(
 )
 SYSTEMD_FOLDER = "/run/meshd"  # where meshd-clients.socket listens
 LOCAL_DOMAINS = (".local", ".lan", ".internal", ".home.arpa")
+SUBNET_KEYS = ("Address", "DNS", "AllowedIPs")  # the lines of a file that depend on the subnets
 BLACK_ON_WHITE, PLAIN = "\x1b[30;107m", "\x1b[0m"
 
 
@@ -159,6 +160,24 @@ def _qr_code(text: str) -> str:
         for pair in zip(rows[::2], rows[1::2], strict=True)
     )
     return "".join(f"{BLACK_ON_WHITE}{line}{PLAIN}\n" for line in lines)
+
+
+@client.command()
+@click.argument("network", type=NETWORK)
+@click.argument("name", type=Name("clients"))
+@click.pass_obj
+def move(invocation: Invocation, network: str, name: str) -> None:
+    """Move a client out of a retired subnet, and print the lines to replace in its file.
+
+    Run this on the client's host. The client is cut off until its file has those lines. It keeps its keys,
+    port and labels. If it need not move, the command only prints the lines.
+    """
+    body = {"network": network, "name": name}
+    _, settings = invocation.client.for_all_hosts().post("clients", "move", body=body)
+    lines = wgquick.render(settings, None, None).splitlines()
+    changed = [line for line in lines if line.startswith(SUBNET_KEYS)]
+    invocation.emit({**settings, "lines": changed}, lambda: changed)
+    note(f"on {name}, take the tunnel down, replace these lines in its file, and bring it up again")
 
 
 @client.command("ls")

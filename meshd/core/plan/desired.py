@@ -348,17 +348,20 @@ def devices(view: View, part: DesiredNetworkState, network: Network) -> objects.
     also = (names.host(network_id),) if host else ()
     kernel.elements.update(firewall_elements.network_elements(bridge, network, also))
     kernel.elements.update(firewall_elements.vip_elements(vips.packed_vips(network)))
+    own_lengths = {len(ip) for id_ in part.host_access for ip in part.local[id_].ips}
     for subnet in network.subnets:
         prefix = ipaddress.ip_network(subnet.cidr)
+        # The host's endpoint lacks IPv6 if the network gained that later.
+        by_veth = len(prefix.network_address.packed) in own_lengths
         if not has_default_route(network):
             server = ipaddress.ip_address(names.NAME_SERVERS[prefix.version == 6]).packed
             kernel.addrs |= _addresses_with_link_local(bridge, mac, {server: 8 * len(server)})
             kernel.routes[_subnet_route(bridge, prefix, server, NAME_TABLE)] = None
         if subnet.gateway and not network.internal:
-            bits = prefix.max_prefixlen if host else prefix.prefixlen
+            bits = prefix.max_prefixlen if by_veth else prefix.prefixlen
             gateway = ipaddress.ip_address(subnet.gateway).packed
             kernel.addrs |= _addresses_with_link_local(bridge, mac, {gateway: bits})
-            if is_encrypted(network) and not host:
+            if is_encrypted(network) and not by_veth:
                 kernel.routes[_subnet_route(bridge, prefix, gateway, tunnel.LOCAL_TABLE)] = None
     if network.driver == "overlay":
         here = tunnel.address(view.cluster, view.me) if is_encrypted(network) else view.hosts[view.me].vtep

@@ -108,7 +108,7 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
             async with keeper.lock:
                 await keeper.remove([id_] if new and id_ in table else [])
         raise
-    return _wireguard_settings(ctx, id_, warnings), new
+    return wireguard_settings(ctx, id_, warnings), new
 
 
 def parse_key(text: str) -> bytes:
@@ -222,7 +222,8 @@ async def _new_client_warnings(ctx: ClientContext, client: Client, network: Netw
     return found
 
 
-def _wireguard_settings(ctx: ClientContext, id_: ClientId, warnings: list[str]) -> SettingsShape:
+def wireguard_settings(ctx: ClientContext, id_: ClientId, warnings: list[str]) -> SettingsShape:
+    """Return the values for the file of a client that is attached."""
     cluster = ctx.cluster
     client = ctx.table[id_]
     network = cluster.networks[client.network]
@@ -234,7 +235,7 @@ def _wireguard_settings(ctx: ClientContext, id_: ClientId, warnings: list[str]) 
         server_key=base64.b64encode(hostkeys.public_key(ctx.keeper.private_key(id_))).decode(),
         server_address=Address.unpack(me.address, me.port).host,
         subnets=[each.cidr for each in subnets],
-        dns=min(subnets, key=lambda each: ":" in each.cidr).gateway,
+        dns=min(subnets, key=lambda each: (each in network.retired, ":" in each.cidr)).gateway,
         mtu=min(MTU, networks.mtu(cluster, networks.get_live_network(cluster, client.network))),
         internal=network.internal,
         behind_nat=me.hidden,

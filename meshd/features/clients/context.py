@@ -17,6 +17,7 @@ class ClientContext:
         self.cluster = endpoint_ctx.cluster
         self.table = ClientTable(self.cluster)
         self.keeper = ClientReconciler(endpoint_ctx, self.table, host_key)
+        self.address_ctx = endpoint_ctx.address_ctx
         self.served = endpoint_ctx.address_ctx.served  # the ports that services publish
 
     def hooks(self) -> Iterator[Hooks]:

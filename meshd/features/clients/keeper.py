@@ -16,6 +16,7 @@ import trio
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.core.state.attachments import CLIENT_IFNAME, CLIENT_RUNTIME
+from meshd.core.state.networks.retired import is_retired
 from meshd.core.wire.keys import derive
 from meshd.errors import MeshdError, NotFound
 from meshd.features.clients import helper
@@ -44,6 +45,7 @@ CLIENTS_NAMED = 3
 
 DOWN = AlarmKind("client-down", check="clients")
 RESTORED = AlarmKind("client-restored", check="clients")
+RETIRED = AlarmKind("client-in-retired-subnet", check="clients")
 
 
 class ClientReconciler:
@@ -99,6 +101,7 @@ class ClientReconciler:
                 wanted = {text_id(id_): self._desired_client(id_) for id_ in ids}
                 for id_ in ids:
                     self._report_restored(id_)
+                    self._report_retired(id_)
             self._helper_has_clients = True
             try:
                 reports = await helper.sync_clients(
@@ -115,7 +118,7 @@ class ClientReconciler:
     def _desired_client(self, id_: ClientId) -> DesiredClient:
         client = self._table[id_]
         network = networks.get_live_network(self._cluster, client.network)
-        subnets = networks.settings_from_record(network).subnets
+        subnets = self._cluster.networks[client.network].subnets
         return DesiredClient(
             private_key=self.private_key(id_),
             public_key=client.public_key,
@@ -141,6 +144,22 @@ class ClientReconciler:
         hint = f"keep it with `{shell.meshctl('client', 'add', *names, '--public-key', key)}`, or remove it"
         remedy = shell.meshctl("client", "rm", *names)
         alarms.report(RESTORED(summary, hint, remedy=remedy, subject=text_id(id_)))
+
+    def _report_retired(self, id_: ClientId) -> None:
+        """Name a client whose file is likely to route only a retired subnet into the tunnel."""
+        alarms = self._cluster.alarms
+        client = self._table[id_]
+        network = self._cluster.networks[client.network]
+        if not any(is_retired(network, ip) for ip in client.ips):
+            alarms.clear(RETIRED, text_id(id_))
+            return
+        summary = (
+            f"client {client.name} is in a retired subnet of {network.name}, and cannot reach the containers "
+            "that have moved unless the AllowedIPs in its file list the new subnet"
+        )
+        remedy = shell.meshctl("client", "move", network.name, client.name)
+        hint = "when you can edit that file, run"
+        alarms.report(RETIRED(summary, hint, remedy=remedy, subject=text_id(id_)))
 
     def _update_down_alarm(self, remedy: str) -> None:
         """Raise the alarm if clients are down for the second time in a row. ``remedy`` starts the helper."""
@@ -196,6 +215,12 @@ class ClientReconciler:
             await cluster.reconciler.settled()  # an attached host must block the client first (hostguard.py)
             return found
 
+    async def release_address(self, id_: ClientId) -> None:
+        """Detach a client, so that the next sync attaches it with new addresses. Hold ``lock``."""
+        await detach_in_batches(self._ctx, self._table.endpoints_of(id_))
+        without = msgspec.structs.replace(self._table[id_], ips=())
+        await self._cluster.writer.commit([self._table.item(id_, without)])
+
     async def remove(self, ids: Collection[ClientId], strays: Collection[EndpointId] = ()) -> None:
         """Cut clients off and delete their records. ``strays`` are more endpoints to remove. Hold ``lock``.
 
@@ -216,6 +241,7 @@ class ClientReconciler:
             removal = [table.removal(id_)] if client.ips and not table.was_removed(id_) else []
             await cluster.writer.commit([*freed, *removal], [Key(Kind.LOCAL_CLIENT, id_)])
             cluster.alarms.clear(RESTORED, text_id(id_))
+            cluster.alarms.clear(RETIRED, text_id(id_))
             log.info("client removed", name=client.name, network=cluster.network_name(client.network))
 
     async def release_ports(self) -> None:

@@ -6,6 +6,7 @@ from meshd.features.clients import listing, removal
 from meshd.features.clients.add import ClientRequest, SettingsShape, add
 from meshd.features.clients.context import ClientContext
 from meshd.features.clients.listing import ClientShape
+from meshd.features.clients.move import ClientMoveRequest, move
 from meshd.features.clients.removal import ClientRemovedShape
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.request import Netns
@@ -27,6 +28,13 @@ async def _add_client(
     The caller creates the client's key pair, and sends only the public key.
     """
     return CreateResult(*await add(await part.get(), body))
+
+
+async def _move_client(
+    part: LazyPart[ClientContext], call: RequestContext, body: ClientMoveRequest
+) -> SettingsShape:
+    """Give a WireGuard client of this host a new address, if its present one is in a retired subnet."""
+    return await move(await part.get(), body)
 
 
 async def _remove_client(part: LazyPart[ClientContext], call: RequestContext) -> ClientRemovedShape:
@@ -52,6 +60,7 @@ NETWORK = QueryParameter("network", "The name or id of the client's network.", r
 ROUTES = (
     Route("GET", "/v1/clients", _list_clients),
     Route("POST", "/v1/clients", _add_client, "client-add"),
+    Route("POST", "/v1/clients/move", _move_client, "client-move"),
     Route("DELETE", "/v1/clients/{client}", _remove_client, "client-remove", query=(NETWORK,)),
     Route("POST", "/v1/clients/attach/{id}", _attach_client, "client-attach"),
 )

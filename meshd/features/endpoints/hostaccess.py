@@ -6,6 +6,7 @@ does not let a parent interface reach its children.
 
 On a --host-access network, the endpoint exists as long as a local container is on the network: the first
 attach creates it, and the last detach releases it. If either is interrupted, a periodic job catches up.
+It leaves a retired subnet once the local containers have.
 
 `meshctl attach --host` (hostattach.py) creates a *lasting* endpoint, which stays until it is detached. Its
 attachment has a mark. Without --host-access, a host's endpoint is lasting even if its mark was lost.
@@ -15,7 +16,8 @@ NodePorts must reach pods from nodes that run none. It outlasts reboots too, as 
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 
 import msgspec
 
@@ -25,6 +27,7 @@ from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.core.state.networks.retired import is_retired
 from meshd.errors import MeshdError
 from meshd.features.addresses import per_family
 from meshd.features.addresses.obtain import AddressRecipient
@@ -70,6 +73,8 @@ async def reconcile_endpoint(ctx: EndpointContext, network: Item) -> None:
             if networks.settings_from_record(network).driver in LAN_DRIVERS:
                 await cluster.reconciler.settled()
                 await lan.delete_unused_vlans(cluster, ctx.adoption)
+        elif mine is not None and not permanent and _is_last_to_move(cluster, mine):
+            await move_endpoint(ctx, network, mine)
         elif mine is not None and cluster.endpoints[mine].ifname != _device_name(network):
             await _migrate_device_name(cluster, network, mine)
 
@@ -125,6 +130,39 @@ async def make_lasting(
     )
     marked = msgspec.structs.replace(cluster.attachments[id_], owner=LASTING_OWNER)
     await _rewrite_records(cluster, id_, named, marked)
+
+
+def has_retired_address(tables: Tables, id_: EndpointId) -> bool:
+    """Return whether an endpoint has an address in a retired subnet."""
+    endpoint = tables.endpoints[id_]
+    network = tables.networks.get(endpoint.network)
+    return network is not None and any(is_retired(network, ip) for ip in endpoint.ips)
+
+
+def _is_last_to_move(cluster: Cluster, id_: EndpointId) -> bool:
+    others = cluster.endpoints.at(cluster.endpoints[id_].network, cluster.me) - {id_}
+    return has_retired_address(cluster, id_) and not any(has_retired_address(cluster, e) for e in others)
+
+
+async def move_endpoint(
+    ctx: EndpointContext, network: Item, id_: EndpointId, ips: tuple[bytes, ...] = ()
+) -> None:
+    """Give this host's endpoint the addresses ``ips``, or any free ones. Hold ``host_access_lock``.
+
+    Raises as ``attach`` does, in which case the endpoint keeps its addresses.
+    """
+    cluster = ctx.cluster
+    had = cluster.usage.indices_of(id_)
+    to = AddressRecipient(ctx.address_ctx, network, AddressLayout.of(network), id_)
+    async with _allocated(ctx, to, ips) as (new, _):
+        before = cluster.endpoints[id_]
+        moved = msgspec.structs.replace(before, index=new.index, ips=new.ips, apart=new.apart)
+        try:
+            await _rewrite_records(cluster, id_, moved, cluster.attachments[id_])
+        except BaseException:
+            if cluster.endpoints.get(id_) == before:
+                cluster.usage.restore(id_, had)
+            raise
 
 
 async def detach_lasting(ctx: EndpointContext, id_: EndpointId) -> bool:
@@ -234,11 +272,20 @@ def _device_name(network: Item) -> str:
 async def _create_host_endpoint(ctx: EndpointContext, network: Item) -> None:
     """Allocate an address and record this host's --host-access endpoint. The reconciler adds the device."""
     to = AddressRecipient(ctx.address_ctx, network, AddressLayout.of(network), fresh_endpoint_id(ctx.cluster))
-    if networks.settings_from_record(network).driver not in LAN_DRIVERS:
-        await _write_endpoint_records(to, await per_family.allocate(to))
+    async with _allocated(ctx, to) as (allotted, parent):
+        await _write_endpoint_records(to, allotted, parent)
+
+
+@asynccontextmanager
+async def _allocated(
+    ctx: EndpointContext, to: AddressRecipient, ips: tuple[bytes, ...] = ()
+) -> AsyncIterator[tuple[Allocation, ParentInterface | None]]:
+    """Reserve addresses for this host's endpoint. On a macvlan or ipvlan network, also hold its parent."""
+    if networks.settings_from_record(to.network).driver not in LAN_DRIVERS:
+        yield await per_family.allocate(to, ips), None
         return
-    async with lan.choose_parent(ctx.cluster, ctx.adoption, network, None) as where:
-        await _write_endpoint_records(to, await lan.probe_and_reserve_ips(to, (), where.parent), where.parent)
+    async with lan.choose_parent(ctx.cluster, ctx.adoption, to.network, None) as where:
+        yield await lan.probe_and_reserve_ips(to, ips, where.parent), where.parent
 
 
 async def _write_endpoint_records(

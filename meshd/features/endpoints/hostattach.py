@@ -13,6 +13,7 @@ from meshd import shell
 from meshd.alarms import Alarm
 from meshd.core.plan import names
 from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.names import name_and_aliases
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.lan import LAN_DRIVERS
@@ -34,7 +35,7 @@ from meshd.features.endpoints.request import (
 )
 from meshd.features.endpoints.views import EndpointDescriber, EndpointShape
 from meshd.features.networks import networks
-from meshd.model import HOST_NETNS, Network, NetworkId, text_id
+from meshd.model import HOST_NETNS, EndpointId, Item, Network, NetworkId, text_id, text_ip
 from meshd.system.agent.hooks import OK
 from meshd.system.http.route import CreateResult, RequestContext, Route
 
@@ -92,6 +93,7 @@ async def attach_host(ctx: EndpointContext, request: HostAttachRequest) -> Attac
     async with cluster.locks.host_access_lock(network.id):
         mine, _ = hostaccess.find_host_endpoint(cluster, network.id)
         wanted = AttachRequest(network.id.hex(), Netns(HOST_NETNS), names.host(network.id), ips=request.ips)
+        moves = await _leave_retired_subnet(ctx, network, mine, request.ips)
         if mine is None:
             _refuse_blocks(blocks)
             name = request.name or _default_name(ctx, network.id)
@@ -102,10 +104,33 @@ async def attach_host(ctx: EndpointContext, request: HostAttachRequest) -> Attac
         )
         endpoint = cluster.endpoints[found.id]
     shared = (_name_clash(ctx, network.id, name) for name in name_and_aliases(endpoint))
-    warnings = (*found.warnings, *filter(None, shared), *(each.text for each in blocks))
+    warnings = (*moves, *found.warnings, *filter(None, shared), *(each.text for each in blocks))
     if found.endpoint.admits_clients and not request.clients:
         warnings += ("WireGuard clients no longer reach this host; to admit them again, add --clients",)
     return found._replace(endpoint=endpoint, warnings=warnings)
+
+
+async def _leave_retired_subnet(
+    ctx: EndpointContext, network: Item, mine: EndpointId | None, requested: Sequence[str]
+) -> list[str]:
+    """Move the endpoint ``mine`` if its address is retired and not requested again. Return warnings.
+
+    Raises BadRequest if another retired address is requested.
+    """
+    cluster = ctx.cluster
+    layout = AddressLayout.of(network)
+    ips = layout.parse_requested_ips(requested)
+    old = () if mine is None else cluster.endpoints[mine].ips
+    if ips and {*ips} <= {*old}:
+        return []
+    layout.check_not_retired(ips)
+    if mine is None or not hostaccess.has_retired_address(cluster, mine):
+        return []
+    await ctx.address_ctx.grant_requests.with_retries(
+        lambda: hostaccess.move_endpoint(ctx, network, mine, ips)
+    )
+    advice = "update the firewall rules, policy rules and programs that name the old address"
+    return [f"this host has given up {' and '.join(map(text_ip, old))}, in a retired subnet; {advice}"]
 
 
 def _refuse_blocks(blocks: Sequence[Alarm]) -> None:
@@ -164,7 +189,7 @@ async def _attach_host(
     """Give this host an endpoint of its own on an overlay network.
 
     The endpoint survives reboots. If it exists, it gets the name, the aliases and the setting for clients
-    that the request has.
+    that the request has. It also leaves a retired subnet, unless ``ips`` has its present address.
     """
     cluster = ctx.cluster
     found = await reclaim_and_retry(ctx, lambda: attach_host(ctx, body))

@@ -5,20 +5,24 @@ import itertools
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from meshd.core.state.capabilities import SUPPORTED
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.wire.hostkeys import public_key
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
+from meshd.features.addresses import per_family
 from meshd.features.clients import firewall, helper, listing, removal
 from meshd.features.clients.add import ClientRequest, add
-from meshd.features.clients.keeper import DOWN, RESTORED
+from meshd.features.clients.keeper import DOWN, RESTORED, RETIRED
+from meshd.features.clients.move import ClientMoveRequest, move
 from meshd.features.endpoints.detach import detach, release_from_earlier_boots
 from meshd.features.endpoints.hostattach import HostAttachRequest, attach_host
 from meshd.features.endpoints.hostguard import CAPABILITY
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
+from meshd.features.networks.update import NetworkUpdate, update_network
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Key, Kind
@@ -391,3 +395,48 @@ async def test_export_and_apply_say_that_a_clients_host_does_not_answer(site):
     assert "were not compared" in (await site.apply(entry(), site.two, prune=True)).warnings[0]
     with pytest.raises(Unavailable, match=r"client blue/laptop cannot be removed.*nothing was changed"):
         await site.apply("[network.blue]", site.two, prune=True)
+
+
+async def retire(host):
+    old = host.networks[next(iter(host.networks))].subnets[0].cidr
+    wanted = NetworkUpdate(add_subnets=("10.2.0.0/24",), retire_subnets=(old,))
+    await update_network(host, host.asks, "blue", wanted)
+
+
+async def test_a_client_keeps_its_retired_address_until_it_is_moved(site):
+    before = await site.add(labels={"team": "ops"})
+    await retire(site.one)
+    await site.reboot()
+    assert (await site.add()).client.ips == before.client.ips
+    assert [each.kind for each in site.one.alarms.active()] == [RETIRED]
+
+    after = await move(site.ctx, ClientMoveRequest("blue", "LAPTOP"))
+    assert after.client.ips[0].startswith("10.2.0.")
+    assert (after.dns, after.subnets) == ("10.2.0.1", ["10.2.0.0/24"])
+    assert replace(after.client, ips=before.client.ips) == before.client
+    assert after.server_key == before.server_key
+    assert not site.one.alarms.active()
+    assert await move(site.ctx, ClientMoveRequest("blue", "laptop")) == after
+
+
+async def test_a_client_keeps_its_address_if_no_new_one_is_free(site, monkeypatch):
+    async def allocate(_recipient):
+        raise Unavailable("no free address")
+
+    await site.add()
+    await retire(site.one)
+    before = dict(site.two.endpoints), dict(site.ctx.table)
+    monkeypatch.setattr(per_family, "allocate", allocate)
+    with pytest.raises(Unavailable, match="no free address"):
+        await move(site.ctx, ClientMoveRequest("blue", "laptop"))
+    assert (dict(site.two.endpoints), dict(site.ctx.table)) == before
+
+
+async def test_a_move_without_the_helper_fails_and_can_be_repeated(site):
+    await site.add()
+    await retire(site.one)
+    site.helper_runs = False
+    with pytest.raises(Unavailable, match="once it can, repeat this command"):
+        await move(site.ctx, ClientMoveRequest("blue", "laptop"))
+    site.helper_runs = True
+    assert (await move(site.ctx, ClientMoveRequest("blue", "laptop"))).client.ips[0].startswith("10.2.0.")

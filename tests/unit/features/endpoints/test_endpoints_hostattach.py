@@ -16,6 +16,7 @@ from meshd.features.endpoints.hostattach import HostAttachRequest, attach_host
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
+from meshd.features.networks.update import NetworkUpdate, update_network
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.features.services.ports.blocked import BLOCKED
@@ -157,6 +158,40 @@ async def test_unfit_network_is_refused(settings, why):
     with pytest.raises(BadRequest, match=why):
         await join(one)
     assert not one.endpoints
+
+
+async def retire(host):
+    wanted = NetworkUpdate(add_subnets=("10.2.0.0/24",), retire_subnets=("10.1.0.0/24",))
+    await update_network(host, host.asks, "blue", wanted)
+
+
+@BOTH_KINDS
+async def test_host_leaves_a_retired_subnet_only_if_its_address_is_not_requested_again(host_access):
+    one, two = (await blue(host_access=host_access)).hosts
+    first = await join(one, name="pg", ips=("10.1.0.9",))
+    await retire(one)
+    await reboot(one)
+    await hostaccess.reconcile_all_endpoints(one.features.endpoints.ctx)
+    assert (await join(one, ips=("10.1.0.9",))).endpoint == first.endpoint
+    for host in (one, two):
+        with pytest.raises(BadRequest, match="belongs to a retired subnet"):
+            await join(host, ips=("10.1.0.10",))
+
+    await join(one, ips=("10.2.0.9",))
+    moved = two.endpoints[first.id]
+    assert (moved.name, moved.mac, text_ip(*moved.ips)) == ("pg", first.endpoint.mac, "10.2.0.9")
+    assert [each.cidr for each in two.networks[moved.network].subnets] == ["10.2.0.0/24"]
+
+
+async def test_failed_move_keeps_the_old_address_and_reserves_no_other():
+    one, _ = (await blue()).hosts
+    first = await join(one)
+    await retire(one)
+    reserved = one.usage.indices_of(first.id)
+    one.disk.full = True
+    with pytest.raises(Unavailable):
+        await join(one)
+    assert (one.endpoints[first.id], one.usage.indices_of(first.id)) == (first.endpoint, reserved)
 
 
 async def test_full_disk_leaves_no_address_reserved():
