@@ -71,7 +71,8 @@ def is_primary(network: Network, endpoint: Endpoint) -> bool:
 def on_link_subnets(network: Network, endpoint: Endpoint) -> tuple[str, ...]:
     """Return the network's other subnets to which a container gets an on-link route.
 
-    If possible, it reaches a retired subnet by its default route, which stays right after that is vacated.
+    If possible, it reaches a retired subnet by its default route, which stays right once that is vacated
+    (networks/shortcut.py).
     """
     subnets = active_subnets(network) if is_primary(network, endpoint) else network.subnets
     return _not_connected([subnet.cidr for subnet in subnets], endpoint)

@@ -14,6 +14,7 @@ from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.overlaps import OverlapWatch
 from meshd.features.networks.removal import finish_removals, keep_if_in_use
 from meshd.features.networks.routes import ROUTES
+from meshd.features.networks.shortcut import SubnetShortcut
 from meshd.features.networks.unreachable import UnreachableRoutes
 from meshd.features.networks.update import Encrypter
 from meshd.messages import BlockAnswer, Held
@@ -80,3 +81,4 @@ class NetworksFeature(Feature):
             ],
         )
         yield self.unreachable.hooks()
+        yield SubnetShortcut(cluster).hooks()

@@ -1,9 +1,11 @@
 """A network that carries traffic moves to another subnet."""
 
+import itertools
 import re
 import socket
 import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from ipaddress import ip_address, ip_network
 
@@ -21,7 +23,7 @@ from tests.support.safety import promise
 from tests.support.sockets import answers, ask, connect, exchange, socket_in
 
 long = pytest.mark.long
-OLD, NEW, NEW6 = "10.1.0.0/24", "10.2.0.0/24", "fd00:2::/64"
+OLD, NEW, OLD6, NEW6 = "10.1.0.0/24", "10.2.0.0/24", "fd00:1::/64", "fd00:2::/64"
 MOVE = ("network", "update", "blue", "--add-subnet", NEW, "--retire-subnet", OLD)
 KINDS = {
     "plain": (),
@@ -102,14 +104,57 @@ def calls_without_failure(call):
     assert not [each for each in results if each.startswith("failed")], results
 
 
-@pytest.mark.parametrize("kind", long_except(KINDS, "plain"))
-def test_old_and_new_addresses_reach_each_other_and_the_service_never_fails(operator, stack, kind):
-    one, two, three = hosts = operator.hosts(3)
-    stack.enter_context(wireguard.on_hosts(*hosts))
-    one.json("network", "rm", "blue")
-    one.json("network", "create", "blue", "--subnet", OLD, *KINDS[kind])
+def start(operator, count, *flags):
+    hosts = operator.hosts(count)
+    operator.stack.enter_context(wireguard.on_hosts(*hosts))
+    hosts[0].json("network", "rm", "blue")
+    hosts[0].json("network", "create", "blue", "--subnet", OLD, *flags)
     for host in hosts:
         host.wait_in_sync()
+    return hosts
+
+
+@pytest.mark.parametrize("kind", long_except(KINDS, "plain"))
+def test_old_and_new_addresses_reach_each_other_and_policy_follows(operator, kind):
+    one, two = hosts = start(operator, 2, "--subnet", OLD6, *KINDS[kind])
+    for host in hosts:  # as firewalld does; and a redirect would hide a fault after the first packet
+        rule = "chain forward { type filter hook forward priority 0; ct state invalid drop; }"
+        wires.nft(host.ns, f"table inet own {{ {rule}; }}")
+        advice.run(host, "for each in /proc/sys/net/ipv4/conf/*/send_redirects; do echo 0 > $each; done")
+    old = [operator.attach(host, f"old{n}") for n, host in enumerate(hosts)]
+    move(one, "--add-subnet", NEW6, "--retire-subnet", OLD6)
+    new = [operator.attach(host, f"new{n}") for n, host in enumerate(hosts)]
+    assert [is_new(each.v4) for each in (*old, *new)] == [False, False, True, True]
+    advice.flows(old[0], new[1])
+    advice.flows(old[1], new[0])
+    pairs = [pair for each in itertools.product(old, new) for pair in (each, each[::-1])]
+    for _ in br_netfilter_modes(operator.lab):
+        for (source, target), family in itertools.product(pairs, (0, 1)):
+            for protocol, size in (("tcp", 50_000), ("udp", 4000)):
+                seen = ask(source.ns, target.ips[family], 8000, protocol, size=size)
+                assert seen == (target.name, source.ips[family])
+
+    two.json("policy", "allow", "blue", "--from", "old0", "--to", "new1")
+    two.json("policy", "allow", "blue", "--from", "new0", "--to", "old1")
+    two.json("policy", "allow", "blue", "--from", "host", "--to", "*")
+    two.json("policy", "isolate", "blue", "--select", "*")
+    with ThreadPoolExecutor(len(pairs)) as pool, promise("an isolated endpoint gets only what a rule allows"):
+        reached = pool.map(lambda pair: answers(pair[0].ns, pair[1].v4, 8000), pairs)
+        allowed = {(source.name, target.name) for source, target in itertools.compress(pairs, reached)}
+        assert allowed == {("old0", "new1"), ("new0", "old1")}
+    assert one.meshctl("trace", "old0", "new1", "--port", "8000").returncode == 0
+    for each in old:
+        advice.reattach(each)
+    wait_vacated(hosts)
+    wait_for(
+        "the table is deleted", SETTLE_S, lambda: "meshd_subnets" not in advice.run(one, "nft list tables")
+    )
+
+
+@long
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_replicated_service_never_fails_during_a_move_that_adds_ipv6(operator, stack, kind):
+    one, two, three = hosts = start(operator, 3, *KINDS[kind])
     web = [operator.attach(host, f"web{n}", "--alias", "web") for n, host in enumerate((one, two))]
     caller, db, other = map(operator.attach, (one, two, three), ("caller", "db", "other"))
     published = () if kind == "internal" else ("--publish", "8080:8000")
@@ -122,7 +167,7 @@ def test_old_and_new_addresses_reach_each_other_and_the_service_never_fails(oper
     def check_paths():
         for _ in br_netfilter_modes(operator.lab):
             for source in (*web, caller, other):
-                for target in {*web, caller, other} - {source}:
+                for target in (each for each in (*web, caller, other) if each is not source):
                     assert ask(source.ns, target.v4, 8000, size=50_000) == (target.name, source.v4)
                     assert ask(source.ns, target.v4, 8000, "udp") == (target.name, source.v4)
             assert [ask(each.ns, db.v4, 8000)[0] for each in web] == ["db", "db"]
@@ -165,7 +210,7 @@ def test_old_and_new_addresses_reach_each_other_and_the_service_never_fails(oper
         assert vip != old_vip
         assert ask(other.ns, vip, 8000)[0] in ("web0", "web1")
     for host in hosts:
-        if needed_routes:
+        if needed_routes and host is not three:  # the last container to move gets no route to the old subnet
             advice.run(host, advice.printed(host, r"still have its old routes: .*; run: (.*)"))
         advice.ends(host)
     assert all("10.1.0." not in wires.ip("-n", each.ns, "route", "show", "table", "all") for each in web)
