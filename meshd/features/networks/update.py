@@ -183,7 +183,9 @@ async def _retire(
         now = networks.settings_from_record(networks.get_live_network(cluster, item.id))
         retired = retire.with_retired(item.id, now, added, retiring).retired
         if {*retired} != {*now.retired} or cluster.may_miss_edits:
-            await cluster.writer.commit([build_updated_record(cluster, item, retired=retired)])
+            # Sign second-hand, so that an expulsion which withdraws the new subnet also undoes this edit.
+            record = build_updated_record(cluster, item, retired=retired)
+            await cluster.writer.commit([cluster.node.authority.countersign(record)])
     await rollout.confirm([_current_network_record(cluster, item)])
     return [*warnings, *rollout.warnings(), *retire.warnings_about_users(cluster, item.id)]
 
