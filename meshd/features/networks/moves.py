@@ -89,6 +89,8 @@ def _how_to_move(endpoint: Endpoint, network: str, *, host_access: bool) -> tupl
     """Return an endpoint's kind, and the command or the words that tell how to move it."""
     attach = shell.meshctl("attach", network, "--host", *(["--clients"] if endpoint.admits_clients else []))
     match kind_of(endpoint):
+        case EndpointKind.DOCKER if endpoint.labels_pending:  # the container's name is unknown
+            return "container", "restart the container that has this address"
         case EndpointKind.DOCKER:
             return "container", shell.quote_command("docker", "restart", endpoint.name)
         case EndpointKind.CONTAINER:
