@@ -2,6 +2,7 @@
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
+from meshd.core.state.networks.retired import is_retired
 from meshd.features.addresses.former import FormerAddresses
 from meshd.model import text_first, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -43,6 +44,8 @@ def _changed_address_alarm(tables: Tables, formers: FormerAddresses, since_ms: i
         if any(each.index == endpoint.index for each in had):
             continue
         for former in had[:1]:
+            if is_retired(tables.networks[endpoint.network], former.ips[0]):
+                continue  # the operator has asked for the change
             if former.is_kept and former.container.automatic and former.ifname == attachment.ifname:
                 name = container.name or endpoint.name
                 found.append(f"{name} ({text_ip(former.ips[0])} is now {text_ip(endpoint.ips[0])})")

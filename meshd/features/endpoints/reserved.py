@@ -47,18 +47,20 @@ async def reserve_address(
     the second returns that reservation. Raises the same errors as attach.
     """
     cluster = ctx.cluster
+    layout = AddressLayout.of(network)
+    if within is not None and layout.is_retired(within.network_address.packed):
+        within = None  # Docker's --ip-range is part of the subnet that the network is leaving
     earlier = _half_claimed_reservation(cluster.locks, network.id, subnet, want, within)
     if earlier is not None:
+        if want is not None:
+            earlier = _with_fixed_address(earlier)
         both = msgspec.structs.replace(earlier, families=earlier.families | {subnet.version})
         cluster.locks.reserved[earlier.endpoint] = both
         return both
     facts = networks.settings_from_record(network)
     networks.check_takes_endpoints(cluster, facts)
-    layout = AddressLayout.of(network)
     if want is not None:
         former.check_not_newly_retired(cluster, ctx.former_addresses, layout, [want])
-    if within is not None and layout.is_retired(within.network_address.packed):
-        within = None  # Docker's --ip-range is part of the subnet that the network is leaving
     requester = await identify() if identify is not None and want is None else RequestingContainer()
     to = AddressRecipient(
         ctx.address_ctx,
@@ -90,6 +92,12 @@ async def reserve_address(
     cluster.locks.reserved[to.endpoint] = made
     space.prefetch_if_low(cluster, ctx.address_ctx.grant_requests, network)
     return made
+
+
+def _with_fixed_address(reserved: ReservedAddresses) -> ReservedAddresses:
+    """Note that a container chose its second address, although meshd chose the first."""
+    requester = reserved.requester and msgspec.structs.replace(reserved.requester, automatic=False)
+    return msgspec.structs.replace(reserved, requester=requester)
 
 
 def _has_suitable_address(ips: Collection[bytes], subnet: Prefix, within: Prefix | None) -> bool:
@@ -151,6 +159,8 @@ async def pop_reservation(
     if not found:
         return None
     (first, *others), layout = found, AddressLayout.of(network)
+    if any(reserved.requester is None for reserved in others):
+        first = _with_fixed_address(first)
     families = {prefix.version for prefix in layout.active_prefixes}
     if {*ips} <= {*first.allocation.ips} and len(first.allocation.ips) == len(families):
         return first

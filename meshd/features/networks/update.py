@@ -24,7 +24,7 @@ from meshd.core.state.networks.request import check_added_subnets, check_labels
 from meshd.core.state.networks.retired import all_subnets
 from meshd.core.state.networks.subnets import choose_gateways, parse_subnets
 from meshd.errors import BadRequest, Conflict, Unavailable
-from meshd.features.networks import defaults, networks, peer_waits, retire
+from meshd.features.networks import defaults, networks, obstacles, peer_waits, retire
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import SubnetAsk
 from meshd.model import Grant, HostId, Item, Kind, Network, NetworkId, Subnet
@@ -128,6 +128,8 @@ async def update_network(
     warnings = []
     if prefixes or retiring:
         after = plan_subnet_update(cluster, item.id, network, cluster.claims, wanted)
+        if retiring:
+            warnings = await obstacles.check_obstacles(cluster, item.id, after)
         if not _has_subnets(network, prefixes, wanted.gateways):
             gateways = wanted.gateways
             if network.driver in LAN_DRIVERS:
@@ -135,7 +137,7 @@ async def update_network(
                 gateways = tuple(map(str, choose_gateways(prefixes, gateways, routers=routers).values()))
             await add(cluster, grant_requests, item, prefixes, gateways)
         if retiring or {*after.retired} != {*network.retired}:
-            warnings = await _retire(cluster, item, after, prefixes, retiring)
+            warnings += await _retire(cluster, item, after, prefixes, retiring)
     if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
         async with cluster.locks.network_create_lock:
             labels = _updated_labels(

@@ -81,14 +81,19 @@ def bound_networks(tables: Tables) -> frozenset[str]:
     return frozenset(each.docker_id for each in _all_bindings(tables))
 
 
+def bindings_to(tables: Tables, network: NetworkId) -> list[DockerNetwork]:
+    """Return this host's Docker networks that map to a network."""
+    return [
+        each
+        for each in _all_bindings(tables)
+        if (to := existing_network(tables, each.docker_id)) and to.id == network
+    ]
+
+
 def networks_using_meshd_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str]:
     """Return the Docker networks whose addresses meshd assigns: all, or those that map to ``network``."""
-    return frozenset(
-        each.docker_id
-        for each in _all_bindings(tables)
-        if each.ours
-        and (not network or ((to := existing_network(tables, each.docker_id)) and to.id == network))
-    )
+    found = bindings_to(tables, network) if network else _all_bindings(tables)
+    return frozenset(each.docker_id for each in found if each.ours)
 
 
 def network_of(tables: Tables, docker_id: str) -> Item | None:
@@ -215,7 +220,17 @@ async def find_or_recreate_by_subnet(
         for binding in candidates:
             if binding.network == network:
                 return await ensure_bound_network(cluster, cluster_lock, binding.docker_id)
-    return find_network_by_subnets(cluster, [cidr])
+    return network_that_left(cluster, cidr) or find_network_by_subnets(cluster, [cidr])
+
+
+def network_that_left(tables: Tables, cidr: str) -> Item | None:
+    """Return the network that has retired a subnet, if one of its Docker networks here has that subnet."""
+    for each in _all_bindings(tables):
+        to = existing_network(tables, each.docker_id)
+        retired = {one.cidr for one in networks.settings_from_record(to).retired} if to else set()
+        if cidr in retired.intersection(one.cidr for one in each.subnets):
+            return to
+    return None
 
 
 def find_network_by_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
@@ -239,11 +254,18 @@ def find_network_by_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None
 def _find_matching_network(tables: Tables, binding: DockerNetwork) -> Item | None:
     """Find the meshd network that has a Docker network's subnets and parent interface."""
     parent = msgspec.json.decode(binding.request, type=dict[str, Any]).get("parent")
-    for item in networks.live(tables):  # the network may have moved, and another may have its old subnets
-        facts = networks.settings_from_record(item)
-        if facts.retired and facts.name == binding.name and _has_subnets(item, binding.subnets):
-            return item
     found = _networks_with_subnets(tables, [subnet.cidr for subnet in binding.subnets])
+    moved = [
+        item
+        for item in networks.live(tables)
+        if networks.settings_from_record(item).retired and _has_subnets(item, binding.subnets)
+    ]
+    if moved:
+        # Another network may have taken the old subnets. The name tells them apart, unless another host has
+        # recreated the network under its own.
+        found = sorted(
+            moved + found, key=lambda item: networks.settings_from_record(item).name != binding.name
+        )
     return next((item for item in found if parent_of(networks.settings_from_record(item)) == parent), None)
 
 

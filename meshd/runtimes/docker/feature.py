@@ -44,9 +44,9 @@ async def _load_routes() -> Sequence[Route]:
 
 @on_demand
 async def _compose_routes() -> Sequence[Route]:
-    from meshd.runtimes.docker.compose import datalocations, projectsurvey
+    from meshd.runtimes.docker.compose import datalocations, projectsurvey, subnetadvice
 
-    return (*projectsurvey.ROUTES, *datalocations.ROUTES)
+    return (*projectsurvey.ROUTES, *datalocations.ROUTES, *subnetadvice.ROUTES)
 
 
 @on_demand
@@ -192,6 +192,7 @@ class DockerFeature(Feature):
                 DeferredHandlers(("compose",), self._compose_handlers),
                 DeferredHandlers(("last-runs",), self._last_run_handlers),
                 DeferredHandlers(("dismiss-crashes",), self._dismiss_handlers),
+                DeferredHandlers(("move-obstacles",), self._move_handlers),
             ],
         )
 
@@ -218,6 +219,13 @@ class DockerFeature(Feature):
 
         crashes = (await self.load()).container_names.crashes
         return [DISMISS.make_handler(lambda _: crashes.dismiss())]
+
+    @on_demand
+    async def _move_handlers(self) -> list[Handler]:
+        from meshd.features.networks.obstacles import OBSTACLES
+        from meshd.runtimes.docker.moves import list_obstacles
+
+        return [OBSTACLES.make_handler(partial(list_obstacles, self.cluster))]
 
     async def _start_helper(self) -> "HelperLink | None":
         return await (await self.load()).requesters.helper()

@@ -52,7 +52,7 @@ def left(monkeypatch):
     return left
 
 
-LOOKS = ("/v1/trace", "/v1/ping", "/v1/networks/compare/{network}")
+LOOKS = ("/v1/trace", "/v1/ping", "/v1/networks/compare/{network}", "/v1/compose/subnets/{network}")
 """They take a question as their body, and change nothing that lasts."""
 
 

@@ -25,6 +25,7 @@ BRIDGE = "com.docker.network.bridge."
 FULFILLED = {f"{BRIDGE}enable_icc": "true", f"{BRIDGE}enable_ip_masquerade": "true"}
 AUTOMATIC_BITS = 12  # the host bits of an IPv4 subnet that the daemon chooses
 RECREATE = "a network's settings are fixed: run meshctl compose down on all hosts, and then up again"
+AFTER_MOVE = "then repeat the command; meshctl network inspect lists what has yet to move"
 
 Prefix = IPv4Network | IPv6Network
 
@@ -120,6 +121,9 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
         else:
             continue
         is_current = bound == request["name"] and not dockercli.is_network_obsolete(client, present)
+        if is_current and existing.get("retired"):  # Docker's network may have only the old subnets
+            pools = [ip_network(each["Subnet"]) for each in present["IPAM"].get("Config") or ()]
+            is_current = all(any(ip_address(each) in pool for pool in pools) for each in fixed)
         found[key] = Network(name, request, existing, {} if is_current else present)
         users = (each for each in project.services if key in project.services[each].get("networks", ()))
         _check_hosts_may_use(found[key], set().union(*map(placement.hosts, users)))
@@ -256,7 +260,9 @@ def _automatic_address_ranges(pools: dict[Prefix, Record], fixed: list[str]) -> 
 
 def _unreserved_fixed_addresses(existing: Record, fixed: list[str]) -> list[str]:
     """Return the fixed addresses that an existing network may assign automatically."""
-    automatic = [*map(ip_network, existing["ip_range"] or existing["subnets"])]
+    active = [ip_network(each) for each in existing["subnets"] if each not in existing.get("retired", ())]
+    ranges = [each for each in map(ip_network, existing["ip_range"]) if any(map(each.overlaps, active))]
+    automatic = ranges or active
     return [each for each in fixed if any(ip_address(each) in block for block in automatic)]
 
 
@@ -265,10 +271,23 @@ def _check_existing_network(client: Client, existing: Record, request: Record, f
         what = f"network {existing['name']} is encrypted, which cannot be undone; nothing was changed"
         raise Failed(what, "remove the setting `encrypted` from the placement and from driver_opts")
     request = request | {"options": {}}  # ``ensure`` updates the encryption
-    differing = network_differences(client, request, ["driver", "exclude", "internal", "mtu"])
+    settings = ["driver", "exclude", "internal", "mtu"]
+    differing = network_differences(client, request, settings)
+    if retired := {*request["subnets"]}.intersection(existing.get("retired", ())):
+        warn(
+            f"network {existing['name']} has retired {format_names(retired)}; change that in the Compose file"
+        )
     if exposed := _unreserved_fixed_addresses(existing, fixed):
         differing.append(f"the range for automatic addresses includes {format_names(exposed)}")
     if differing:
         what = f"the cluster's network {existing['name']} differs from the project's: {'; '.join(differing)}"
+        # A move sets aside no addresses in the new subnet, and changes no other setting.
+        is_movable = not (fixed or request["ip_range"] or request["exclude"])
+        others = request | {"subnets": [], "gateways": [], "ipv6": False}
+        if is_movable and not network_differences(client, others, settings):
+            _, advice = client.post("compose", "subnets", existing["name"], body=request)
+            if advice["command"]:
+                hint = f"move the network while it is in use: {advice['command']}\n{AFTER_MOVE}"
+                raise Failed(f"{what}; nothing was changed", hint)
         rm = f"if the network is still there after that: meshctl network rm {existing['name']}"
         raise Failed(f"{what}; nothing was changed", f"{RECREATE}\n{rm}")

@@ -35,13 +35,26 @@ from meshd.features.endpoints.detach import detach, detach_nowait, detach_vanish
 from meshd.features.endpoints.interface import default_routes, on_link_routes
 from meshd.features.endpoints.request import AttachRequest, RequestingContainer, check
 from meshd.features.networks import networks
-from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
+from meshd.model import (
+    UNKNOWN_NETNS,
+    ContainerRef,
+    Endpoint,
+    EndpointId,
+    Item,
+    Network,
+    Subnet,
+    text_id,
+    text_ip,
+    text_mac,
+)
 from meshd.runtimes.docker import binding as docker
+from meshd.runtimes.docker import moves
 from meshd.runtimes.docker.cnm import protocol as cnm
 from meshd.runtimes.docker.compose import splitprojects
 from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.dns.dnsproxies import SANDBOX_PREFIX
 from meshd.runtimes.docker.helper.runs import STARTUP_S
+from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.tables import Tables
 from meshd.system.http.body import convert_to_type, decode
 
@@ -60,6 +73,9 @@ two routes to one destination, so this route uses a /31.
 PREFIX = labels.DOCKER_IFNAME
 ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
+
+UNNAMED_WITH_FIXED_ADDRESS = ContainerRef(OWNER)
+"""Stands for a container until the helper names it, so that its address is remembered in any case."""
 
 
 async def activate(ctx: DockerContext, _request: cnm.EmptyBody) -> dict[str, object]:
@@ -147,7 +163,9 @@ async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cn
     await _detach_stale_holders(ctx.endpoint_ctx, network, ips, request)
     owner = docker.attachment_owner(request.NetworkID, request.EndpointID)
     reservation = await reserved.pop_reservation(ctx.endpoint_ctx, network, ips)
-    requester = RequestingContainer(reservation.requester if reservation else None)
+    if reservation is None:  # Docker's own IPAM
+        moves.check_not_newly_retired(ctx.endpoint_ctx, network, ips)
+    requester = RequestingContainer((reservation and reservation.requester) or UNNAMED_WITH_FIXED_ADDRESS)
     if not ips and not cluster.attachments.by_runtime_owner(owner):  # --ipam-driver null
         requester = await ctx.requesters.identify(network.id)
     checked = checked._replace(owner=owner, reserved=reservation, labels_pending=True, requester=requester)

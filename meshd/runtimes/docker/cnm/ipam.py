@@ -27,7 +27,7 @@ from meshd.features.endpoints.detach import detach, detach_vanished_endpoints
 from meshd.features.endpoints.reclaim import endpoints_of_dead_containers
 from meshd.features.networks import networks
 from meshd.model import ID_BYTES, Item
-from meshd.runtimes.docker import binding
+from meshd.runtimes.docker import binding, moves
 from meshd.runtimes.docker.cnm import protocol as cnm
 from meshd.runtimes.docker.cnm.driver import non_docker_options
 from meshd.runtimes.docker.context import DockerContext
@@ -77,6 +77,12 @@ async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestP
     else:
         subnet = wanted or _random_free_prefix(cluster, ask.V6)
         found = binding.find_network_by_subnets(cluster, [str(subnet)])
+        if left := binding.network_that_left(cluster, str(subnet)):  # the two pools would have the same id
+            raise Conflict(
+                f"a Docker network on this host still has subnet {subnet}, which its network "
+                f"{cluster.network_name(left.id)} has retired; nothing was created",
+                "choose another subnet, or use meshctl network create and meshctl docker create",
+            )
     if part and not (part.version == subnet.version and part.subnet_of(subnet)):  # type: ignore[arg-type]
         raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "choose a range inside the subnet")
     ctx.requested_ranges.pop(str(subnet), None)
@@ -147,6 +153,7 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
         want = None if wanted is None else wanted.packed
         if want is not None:
             await _detach_stale_holder(ctx.endpoint_ctx, item, want)
+            moves.check_not_newly_retired(ctx.endpoint_ctx, item, [want])
         name = _container_name(ask)
         identify = partial(ctx.requesters.identify, item.id, name)
         found = await reserved.reserve_address(

@@ -54,6 +54,12 @@ def test_no_fixed_address_is_assigned_automatically(pools, fixed, at_least):
     assert {each.version for each in automatic} == ({4, 6} if SIX in pools else {4})
 
 
+def test_range_of_a_retired_subnet_protects_no_fixed_address_in_the_new_one():
+    old, new = "172.20.0.0/24", "172.21.0.0/24"
+    existing = {"subnets": [old, new], "retired": [old], "ip_range": ["172.20.0.128/25"]}
+    assert networks._unreserved_fixed_addresses(existing, ["172.20.0.200", "172.21.0.2"]) == ["172.21.0.2"]
+
+
 def test_a_network_keeps_its_settings():
     pool = FOUR | {"gateway": "172.20.0.9", "aux_addresses": {"printer": "172.20.0.5"}}
     options = {"com.docker.network.driver.mtu": "1300", "encrypted": ""}

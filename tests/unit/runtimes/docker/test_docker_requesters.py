@@ -10,12 +10,14 @@ import trio.testing
 from meshd.core.state import compose
 from meshd.features.addresses import changed
 from meshd.features.endpoints.detach import detach_vanished_endpoints
+from meshd.features.networks.update import NetworkUpdate
 from meshd.model import text_ip
 from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
 from meshd.runtimes.docker.helper.engine import ContainerFacts
 from meshd.runtimes.docker.helper.helperlink import HelperError
 from meshd.runtimes.docker.helper.starts import StartingContainerFinder
 from tests.support.api_site import Site
+from tests.support.operations import update_network
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET, NET2, blue, site
 
@@ -137,6 +139,17 @@ async def test_containers_that_ask_together_get_fresh_addresses_and_are_reported
     assert not warning(one)
     await one.stop(*"abc")
     assert {name: await one.start(name) for name in "abc"} == after
+    assert not warning(one)
+
+
+async def test_container_that_leaves_a_retired_subnet_is_not_reported(tmp_path):
+    one = await docker(tmp_path, "26.1.5", "overlay2")
+    await one.start("a")
+    await one.stop("a")
+    old = one.host.networks[one.host.networks.named("blue")].subnets
+    wanted = NetworkUpdate(("10.9.0.0/24", "fd00:9::/64"), retire_subnets=tuple(each.cidr for each in old))
+    await update_network(one.host, "blue", wanted)
+    assert (await one.start("a"))[0].startswith("10.9.0.")
     assert not warning(one)
 
 
