@@ -11,6 +11,7 @@ from tests.real.rigs import conda
 from tests.real.rigs.realpodman import podman_host
 from tests.real.rigs.realtools import NAME as IMAGE
 from tests.real.rigs.runtimehost import wait_for_port
+from tests.support.moves import update_words, wait_remaining
 from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 300)]
@@ -188,3 +189,37 @@ def test_policy_holds_also_after_a_reconnect_and_a_restart(lab, hosts, tunnels, 
                 assert on.attempt(f"podman exec db busybox timeout 1 wget -qO- {cache}")[0]
     finally:
         there("podman rm -f -t0 web cache")
+
+
+def test_containers_move_to_another_subnet_as_they_restart(lab, hosts, on):
+    other = hosts[1]
+    for each in hosts:
+        each("podman network create -d meshd --subnet 10.70.0.0/24 moving")
+        other.host.wait_network("moving")
+    serve(on, "single", "--network moving")
+    serve(on, "fixed", "--network moving --ip 10.70.0.200")
+    serve(other, "double", "--network blue:interface_name=eth0 --network moving:interface_name=eth1")
+    move = update_words("moving", "10.70.0.0/24", "10.71.0.0/24", "fd71::/64")
+    assert "on host2, run `meshctl network reroute moving`" in on.host.meshctl(*move).stderr
+    other("meshctl network reroute moving")
+    assert "with a fixed address: fixed;" in on.host.meshctl(*move).stderr
+
+    on("podman restart -t0 single fixed")
+    assert addresses(on, "fixed") == ["10.70.0.200"]
+    ipv4, ipv6 = addresses(on, "single")
+    assert ipv4.startswith("10.71.")
+    wait_for_page(other, "double", ipv4, "single")
+    wait_for_page(on, "single", "double", "double")
+    assert (
+        "retired subnet" in on.attempt(f"podman run --rm --network moving --ip 10.70.0.201 {IMAGE} true")[1]
+    )
+
+    other("podman restart -t0 double")
+    wait_for_page(other, "double", f"http://[{ipv6}]", "single")
+    wait_for_page(other, "double", "peer", "peer")
+    on("podman network disconnect moving fixed; podman network connect --ip 10.71.0.200 moving fixed")
+    wait_remaining(lab.hosts, "moving")
+    wait_for_page(other, "double", "10.71.0.200", "fixed")
+    other("meshctl network reroute moving")
+    assert "10.70." not in other("podman exec double ip route")
+    other("podman rm -f -t0 double")
