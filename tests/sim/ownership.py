@@ -6,6 +6,7 @@ operator stays within the limits that docs/internals/addresses.md states; the st
 
 import itertools
 from contextlib import suppress
+from typing import NamedTuple
 
 import trio
 from machines import Machine, agree, found_cluster, records_on
@@ -16,18 +17,23 @@ from ownership_restores import Restores
 from meshd.core.state.addresses.allocation import free_space_by_owner
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import AddressLayout
-from meshd.core.state.addresses.singles import SERVICES
+from meshd.core.state.addresses.singles import SERVICES, pseudo_network_id
 from meshd.core.state.addresses.successors import line_of_succession, successor_of_forgotten
 from meshd.features.networks.networks import with_granted_subnets
 from meshd.model import Kind
 from tests.support.years import RefusedError
 
-SUBNET = "10.9.0.0/26"
 FOCUS = 3  # each history takes one group of steps this many times as often as the others
 HOSTS_MIN = 3
 HOSTS_MAX = 6
 NOTICED_S = 15  # by then, a host knows which others have failed
 RECOVERED_S = 150
+
+
+class Container(NamedTuple):
+    host: Machine
+    boot: str  # the boot id of its host
+    endpoint: str
 
 
 class History:
@@ -39,7 +45,7 @@ class History:
         self.hosts = []  # the members, whether they run or not
         self.left = []  # the hosts that have left, and may rejoin
         self.dead = []  # the hosts that are off for good
-        self.containers = {}  # for each address, the host, boot id and endpoint of its latest container
+        self.containers = {}  # for each address, the container that got it last
         self.stopped = (
             set()
         )  # the boot ids of hosts that were told to leave or expelled, which ends their containers
@@ -82,7 +88,9 @@ class History:
         self.lan.delay_s = 0.002
         self.hosts = await found_cluster(self.lan, self.random.randint(1, HOSTS_MAX - 1))
         creator = self.hosts[0]
-        created = await creator.ask("POST", "networks", {"name": "blue", "subnets": [SUBNET]})
+        created = await creator.ask(
+            "POST", "networks", {"name": "blue", "subnets": self.moves.first_subnets()}
+        )
         self.network = bytes.fromhex(created["id"])
         await agree(self.hosts)
         for host in self.hosts:
@@ -171,11 +179,11 @@ class History:
         record = host.cluster.store.get(Kind.NETWORK, self.network)
         return AddressLayout.of(with_granted_subnets(host.cluster, record)).spaces
 
-    def addresses(self, host):
-        """Return the addresses in the blocks of ``host``."""
+    def addresses(self, host, *, retired=False):
+        """Return the addresses in the blocks of ``host``, with one of either family for each index."""
         return [
-            space.text(index)
-            for space in self.spaces(host)
+            str(self.random.choice(space.subnets).address(index))
+            for space in self.moves.spaces(host, retired=retired)
             for block in host.cluster.grants.owned(self.network, host.cluster.me)
             for index in range(*space.part(block.start, block.end))
             if not space.why_reserved(index)
@@ -184,7 +192,7 @@ class History:
     def in_use(self):
         """Return the addresses of the containers that run."""
         boots = {host.cluster.boot_id for host in self.running()} - self.stopped
-        return [ip for ip, (_, boot, _) in self.containers.items() if boot in boots]
+        return [ip for ip, container in self.containers.items() if container.boot in boots]
 
     def owners(self, host):
         return {owner for owner, _ in host.cluster.grants.blocks(self.network)}
@@ -204,7 +212,8 @@ class History:
         }
         twice = [
             f"{names.get(each.donor)} grants index {each.start} to {[*map(names.get, each.holders)]}"
-            for each in book.quarantined(self.network)
+            for network in (self.network, pseudo_network_id(self.network))
+            for each in book.quarantined(network)
         ]
         assert not twice, f"duplicate: {twice}"
         heirs = {}
@@ -222,18 +231,20 @@ class History:
         if not self.restores.may_attach(host):
             return []
         boot = host.cluster.boot_id
+        record = self.moves.record(host)
         endpoint = await host.attach(next(self.names), ip)
         ips = [each.partition("/")[0] for each in endpoint["ips"]]
+        self.moves.check_new_addresses(host, record, ips)
         if boot not in self.stopped and not self.expulsions.may_be_stolen(host):
             twice = {*ips} & {*self.in_use()}
             assert not twice, f"duplicate: {twice} is assigned twice"
-            self.containers |= dict.fromkeys(ips, (host, boot, endpoint["id"]))
+            self.containers |= dict.fromkeys(ips, Container(host, boot, endpoint["id"]))
         return ips
 
     async def stop_container(self, ip):
-        container = host, _, endpoint = self.containers[ip]
+        container = self.containers[ip]
         self.containers = {ip: each for ip, each in self.containers.items() if each != container}
-        await host.ask("DELETE", f"endpoints/{endpoint}")
+        await container.host.ask("DELETE", f"endpoints/{container.endpoint}")
 
     def ask_for(self, hosts, ips):
         """Let each of ``hosts`` try to start a container with each of these fixed addresses."""
@@ -242,8 +253,8 @@ class History:
 
     # --- single events ----------------------------------------------------------------------------------------
     async def attach(self, host):
-        ip = self.random.choice([None, *self.some(self.addresses(self.random.choice(self.hosts)))[:1]])
-        self.start(self.start_container, host, ip)
+        fixed = self.addresses(self.random.choice(self.hosts), retired=self.random.random() < 0.3)
+        self.start(self.start_container, host, self.random.choice([None, *self.some(fixed)[:1]]))
 
     async def attach_in_use(self, host):
         """Ask for the address of a container whose record was lost on its way to the other hosts."""
@@ -398,11 +409,15 @@ class History:
         return answer
 
     # --- events that come together ----------------------------------------------------------------------------
-    async def leave_together(self, staying):
+    async def leave_together(self, _):
         """Check that hosts that leave a healthy cluster keep nothing, not even a removed service's address."""
-        await self.calm_down()
-        others = [host for host in self.hosts if host is not staying]
+        staying, *others = await self.gather(2)
         leaving = self.random.choice((others, self.some(others)))
+        if any(host.cluster.node.freshness.waiting_for(trio.current_time()) for host in leaving):
+            await self.forget(
+                staying
+            )  # a host keeps its blocks while it waits for a dead one after its reboot
+            await self.calm_down()
         if not await staying.ask("GET", "services"):
             await self.toggle_service(leaving[0])
             await self.calm_down()
@@ -479,12 +494,14 @@ class History:
         self.done.append("recover")
         await self.calm_down()
         host = self.hosts[0]
-        if await host.ask("GET", "services"):
+        with suppress(RefusedError):  # there may be none, and dead hosts do not confirm the removal
             await host.ask("DELETE", "services/web")
         needed = self.owners(host) | host.cluster.remaining()
         self.bury(*(each for each in self.left if each.cluster.me in needed))
         await self.forget(host)
-        members = {each.cluster.me for each in self.hosts}
-        recovered = await self.until(lambda: self.owners(host) <= {*members, SERVICES}, RECOVERED_S)
+        # The pseudo network owns the indices whose IPv4 and IPv6 addresses are allocated separately.
+        valid = {*(each.cluster.me for each in self.hosts), SERVICES, pseudo_network_id(self.network)}
+        recovered = await self.until(lambda: self.owners(host) <= valid, RECOVERED_S)
         self.check()
         assert recovered, "lost: an address has no owner"
+        await self.moves.finish()

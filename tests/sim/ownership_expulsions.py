@@ -119,9 +119,12 @@ class Expulsions:
             history.split()
 
     async def mislead_members(self, _):
-        """A thief forgets a running host, and tells members that have missed the expulsion, or that host too."""
+        """A thief forgets a running host, and tells members that have missed the expulsion, or that host too.
+
+        On that side, the network also moves to a subnet that the expulsion may withdraw."""
         history = self.history
-        by, victim, thief, *misled = await history.gather(4)
+        by, victim, *others = history.moves.adder_last(await history.gather(4))
+        thief, *misled = self.random.sample(others, len(others))
         await history.isolate(by, victim)
         history.lan.sides[victim.address] = "alone"
         await history.until(lambda: victim.cluster.me not in thief.cluster.alive(), NOTICED_S)
@@ -129,8 +132,11 @@ class Expulsions:
             return
         ips = history.some(history.addresses(victim))[:1]
         history.ask_for([victim], ips)
+        move = history.moves.plan_move(thief)
+        with suppress(RefusedError):
+            await history.moves.update(self.random.choice(others), **move)
         await self.forget_members(thief)
-        await self.use_stolen_hosts(thief)
+        await self.grab_addresses(thief)
         await history.pause(10)
         history.ask_for(misled, ips)
         if self.random.random() < 0.3:
@@ -141,3 +147,4 @@ class Expulsions:
         if self.random.random() < 0.5:
             await history.calm_down()
             history.ask_for(misled, ips)
+            history.moves.start_update(by, **move)

@@ -1,7 +1,7 @@
 """The steps of ownership.py's histories in which a host is restored from an older copy of its state.
 
-The limit: a restored host must reach a host that has heard of the grants that its backup lacks, and attaches no
-containers until then. The steps go further, and also cut it off, if all hosts that it remembers have heard of them."""
+The limits: a restored host compares its state with a host that has heard of the grants that its backup lacks, and
+attaches no containers before it has reached its peers. Hosts that it does not remember may know nothing."""
 
 from collections import defaultdict
 from contextlib import suppress
@@ -99,10 +99,10 @@ class Restores:
         if self.backups[host]:
             await self.boot_from(host, self.random.choice(self.backups[host]))
 
-    async def lose_records(self, host):
+    async def lose_records(self, _):
         """Keep only a host's identity and keys. It can tell, so it may attach containers at any time."""
         history = self.history
-        await history.calm_down()
+        host, *_ = await history.gather(2)
         ips = history.some(history.addresses(host))[:1]
         host.switch_off()
         await host.boot(SimpleNamespace(**vars(host.back_up()) | {"records": []}))
@@ -116,7 +116,7 @@ class Restores:
         """Undo a host's change by a restore, and let it repeat the change while it reaches only a new host."""
         history = self.history
         hosts = await history.gather(3)
-        change = self.random.choice((self.give_address, self.give_address, self.appoint, self.add_subnet))
+        change = self.random.choice((self.give_address, self.appoint, self.add_subnet))
         first_owner = hosts[0].cluster.grants.owner_of(history.network, 0)
         host = hosts[0]
         if change != self.give_address:
@@ -175,15 +175,15 @@ class Restores:
         return repeat
 
     async def add_subnet(self, host, _):
-        """Add a subnet. Return a function that adds it again."""
+        """Add a subnet, or move to it. Return a function that does so again."""
         moves = self.history.moves
-        subnets = moves.unused_subnets(host)
+        changes = self.random.choice((moves.plan_move(host), {"add_subnets": moves.unused_subnets(host)}))
         with suppress(RefusedError):
-            await moves.update(host, add_subnets=subnets)
+            await moves.update(host, **changes)
 
         async def repeat(new):
             with suppress(RefusedError):
-                await moves.update(self.random.choice((host, new)), add_subnets=subnets)
+                await moves.update(self.random.choice((host, new)), **changes)
 
         return repeat
 

@@ -126,6 +126,43 @@ def test_restored_host_appoints_no_successor_before_it_knows_of_its_earlier_appo
     simulate(scenario)
 
 
+@pytest.mark.parametrize("stolen", [0, 1], ids=["creator", "other"])
+def test_subnet_that_an_expulsion_has_withdrawn_can_be_added_again(simulate, stolen):
+    async def scenario(lan):
+        hosts = await with_network(lan, 4)
+        thief = hosts.pop(stolen)
+        by = hosts[-1]
+        lan.sides = {by.address: "cut off"}
+        await by.expel(thief.name)
+        await thief.ask("PATCH", "networks/blue", {"add_subnets": ["10.8.0.0/24"]})
+        await trio.sleep(1)
+        thief.switch_off()
+        lan.sides = {}
+        await agree(hosts)
+        await by.ask("PATCH", "networks/blue", {"add_subnets": ["10.8.0.0/24"]})
+        await agree(hosts)
+        await trio.sleep(JOBS_S)
+        assert block_owners(by) == {host.name for host in hosts}
+
+    simulate(scenario)
+
+
+def test_network_keeps_a_subnet_if_an_expulsion_withdraws_the_one_that_it_has_moved_to(simulate):
+    async def scenario(lan):
+        *hosts, thief = await with_network(lan, 4)
+        _, misled, by = hosts
+        lan.sides = {by.address: "cut off"}
+        await by.expel(thief.name)
+        move = {"add_subnets": ["10.8.0.0/24"], "retire_subnets": ["10.9.0.0/24"]}
+        await misled.ask("PATCH", "networks/blue", move)
+        thief.switch_off()
+        lan.sides = {}
+        await agree(hosts)
+        assert address_of(await by.attach("web")).startswith("10.9.0.")
+
+    simulate(scenario)
+
+
 @pytest.mark.long
 def test_heir_compares_records_with_many_hosts_within_seconds(simulate):
     async def scenario(lan):
