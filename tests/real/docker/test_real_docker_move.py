@@ -113,7 +113,9 @@ def test_containers_move_and_gain_ipv6_as_they_restart(lab, pair):
     assert one.ip("other", "green").startswith("10.70.")
     one.well("network", "connect", "green", "web")
     reaches(one, "web", "other")
-    reaches(two, "api", "idle", 6)
+    two.join("blue", "--name=later")
+    run(two, "late", "later")
+    reaches(two, "late", "idle", 6)
     assert_records_are_true(pair)
     wait_well(lab.hosts)
 

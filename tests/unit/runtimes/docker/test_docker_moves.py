@@ -66,6 +66,20 @@ async def test_dockers_own_ipam_on_another_host_blocks_the_move():
     assert [each.cidr for each in one.networks[item.id].subnets] == [OLD]
 
 
+async def test_dockers_own_ipam_on_a_host_that_was_away_is_refused_with_advice():
+    world = World(2)
+    one, two = world.hosts
+    await blue(one)
+    engine = Engine(two)
+    assert await engine.create(options=NAME, pool=OLD, gateway="10.1.0.1") == {}
+    world.down = {two.me}
+    await move(one)
+    world.down = set()
+    world.heal()
+    body = {"NetworkID": NET, "EndpointID": EP, "Interface": {"Address": "10.1.0.2/20"}}
+    assert "meshctl docker create blue" in await engine.refused("NetworkDriver.CreateEndpoint", body)
+
+
 async def test_family_that_docker_asks_for_cannot_be_given_up():
     engine = Engine(World().hosts[0])
     await blue(engine.cluster)
