@@ -132,10 +132,9 @@ def test_fixed_addresses_stay_until_they_are_changed(lab, pair):
     one.well("restart", "db")
     reaches(two, "web", "db")
 
-    one.crash()
     one.host.kill()
-    one.host.start()
-    one.begin()
+    one.crash()
+    one.begin(between=one.host.start)
     wait_for("db runs again", 60, lambda: one.running("db"))
     assert one.ip("db", "blue") == "10.70.0.200"
     reaches(two, "web", "db")
