@@ -51,9 +51,11 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     seen: Seen = ()
     # The addresses on the hosts' LAN that one host at a time answers for (lanaddress/), sorted.
     lan_addresses: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
-    # The index and the addresses that the service had before it left a retired subnet.
+    # The ``index``, ``ips``, ``creator`` and ``grant`` that the service had before it left a retired subnet.
     former_index: U64 = 0
     former_ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=2)] = ()
+    former_creator: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    former_grant: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
 
 
 class LanClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):

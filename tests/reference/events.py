@@ -55,7 +55,7 @@ EVENTS = {
     },
     "Networks and endpoints": {
         "network-created": ("network id", "A network was created."),
-        "network-updated": ("network id subnets labels", "A network's subnets or labels changed."),
+        "network-updated": ("network id subnets labels retired", "A network's subnets or labels changed."),
         "network-removed": ("network id", "A network was removed."),
         "endpoint-added": (
             f"{ENDPOINT} container",

@@ -177,7 +177,7 @@ def move(invocation: Invocation, network: str, name: str) -> None:
     lines = wgquick.render(settings, None, None).splitlines()
     changed = [line for line in lines if line.startswith(SUBNET_KEYS)]
     invocation.emit({**settings, "lines": changed}, lambda: changed)
-    note(f"on {name}, take the tunnel down, replace these lines in its file, and bring it up again")
+    note(f"if the file on {name} has other lines, take its tunnel down, replace them, and bring it up again")
 
 
 @client.command("ls")

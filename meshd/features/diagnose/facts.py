@@ -319,6 +319,7 @@ class PathEvidence(msgspec.Struct, frozen=True):
     subnet: str = ""  # the source's subnet
     subnets: tuple[str, ...] = ()  # all subnets of the source's network
     gateway: str = ""  # the gateway of the source's subnet; "" on an internal network
+    gateways: tuple[str, ...] = ()  # the gateways of ``subnets``
     routed: bool = False  # the source's host is the gateway, as on overlay and bridge networks
     underlays: Mapping[str, HostUnderlayInfo] = {}  # by host id
     relayed: frozenset[str] = frozenset()  # the hosts that could be queried only through a third host
@@ -370,6 +371,13 @@ class PathEvidence(msgspec.Struct, frozen=True):
         if is_delivered:
             return msgspec.structs.replace(seen, stages=seen.stages | {"port_out"})
         return seen
+
+    def gateway_of(self, end: End) -> str:
+        """Return the gateway of an end's own subnet, or else that of the source's."""
+        for subnet, gateway in zip(self.subnets, self.gateways, strict=False):
+            if self.gateway and end.ip and ip_address(end.ip) in ip_network(subnet):
+                return gateway
+        return self.gateway
 
     def address_of(self, end: End) -> str:
         """Return an end's address with its prefix length, or "" if it is not in the source's subnet."""

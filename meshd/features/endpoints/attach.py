@@ -272,6 +272,9 @@ def _build_records(
         pod_uid=checked.pod_uid,
     )
     facts = networks.settings_from_record(network)
+    on_link = interface.on_link_subnets(facts, endpoint)
+    if cluster.attachments.endpoints_in_namespace(cluster.boot_id, request.netns.cookie):
+        on_link = interface.other_subnets(facts, endpoint)  # an earlier network may have the default route
     peer_if = request.ifname if request.netns.cookie == HOST_NETNS else names.peer(id_)
     attachment = Attachment(
         boot_id=cluster.boot_id,
@@ -288,7 +291,7 @@ def _build_records(
         search_domains=request.search_domains,
         container=checked.requester.container,
         pod_labels=checked.pod_labels,
-        on_link=interface.on_link_subnets(facts, endpoint),
+        on_link=on_link,
     )
     warnings = reserved.warnings
     if uplink is not None:

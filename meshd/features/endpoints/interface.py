@@ -1,6 +1,6 @@
 """Describes how a container's interface must be configured: its addresses, routes and name server."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from ipaddress import ip_address, ip_network
 
 import msgspec
@@ -74,8 +74,14 @@ def on_link_subnets(network: Network, endpoint: Endpoint) -> tuple[str, ...]:
     If possible, it reaches a retired subnet by its default route, which stays right once that is vacated
     (networks/shortcut.py).
     """
-    subnets = active_subnets(network) if is_primary(network, endpoint) else network.subnets
-    return _not_connected([subnet.cidr for subnet in subnets], endpoint)
+    if is_primary(network, endpoint):
+        return _not_connected([subnet.cidr for subnet in active_subnets(network)], endpoint)
+    return other_subnets(network, endpoint)
+
+
+def other_subnets(network: Network, endpoint: Endpoint) -> tuple[str, ...]:
+    """Return the subnets in an endpoint's IP families in which it has no address."""
+    return _not_connected([subnet.cidr for subnet in network.subnets], endpoint)
 
 
 def _not_connected(texts: Iterable[str], endpoint: Endpoint) -> tuple[str, ...]:
@@ -89,12 +95,14 @@ def _not_connected(texts: Iterable[str], endpoint: Endpoint) -> tuple[str, ...]:
     )
 
 
-def on_link_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
+def on_link_routes(network: Network, endpoint: Endpoint, recorded: Collection[str] = ()) -> list[RouteShape]:
     """Return a container's on-link routes: to its network's other subnets, and to meshd's name server.
 
-    The name server needs a route only if the network provides no default route.
+    The name server needs a route only if the network provides no default route. ``recorded`` are the routes
+    that the endpoint's attachment lists.
     """
-    prefixes = on_link_subnets(network, endpoint)
+    wanted = {*on_link_subnets(network, endpoint), *recorded}
+    prefixes = tuple(each for each in other_subnets(network, endpoint) if each in wanted)
     if network.driver not in LAN_DRIVERS and not has_default_route(network):
         prefixes += _not_connected(NAME_SERVERS, endpoint)
     return [RouteShape(prefix, None) for prefix in prefixes]

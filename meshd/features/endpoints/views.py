@@ -175,7 +175,10 @@ class EndpointDescriber:
             mac=text_mac(endpoint.mac),
             mtu=networks.mtu(self._cluster, found.network),
             addresses=self._ips_with_prefix_length(endpoint),
-            routes=[*interface.on_link_routes(body, endpoint), *interface.default_routes(body, endpoint)],
+            routes=[
+                *interface.on_link_routes(body, endpoint, found.attachment.on_link or ()),
+                *interface.default_routes(body, endpoint),
+            ],
             ipv6=any(len(ip) > 4 for ip in endpoint.ips),
             existing=not found.created,
             warnings=list(found.warnings),

@@ -28,7 +28,7 @@ from meshd.features.apply.output import FALSE, TomlWriter
 from meshd.features.apply.ownership import ObjectKey
 from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
-from meshd.features.networks import adopted, cleartext, networks, removal
+from meshd.features.networks import adopted, cleartext, moves, networks, removal
 from meshd.features.networks.defaults import creation_warnings
 from meshd.features.networks.ensure import create_under_lock
 from meshd.features.networks.grant_requests import GrantRequests
@@ -205,6 +205,9 @@ class NetworkSection(Section):
                     self._run.warnings += await update_network(
                         self._cluster, self._grants, target.id.hex(), update
                     )
+                    if update.retire_subnets and moves.remaining(self._cluster, target.id):
+                        inspect = shell.meshctl("network", "inspect", name)
+                        self._run.warnings.append(f"old addresses are still in use; to list them: {inspect}")
                 else:
                     self._run.warnings += await update_encryption(
                         self._cluster, self._encrypter, target.id.hex(), update
@@ -301,11 +304,17 @@ def _needed_updates(network: Network, request: NetworkRequest, *, prune: bool) -
     elif choice == "no" and encrypted.is_plain_by_default(network):
         updates.append(NetworkUpdate(encrypted=False))
     if differing := differences(updated, request):
+        hint = "only encryption, labels and subnets can change: copy the settings from meshctl export"
+        if "ipv6" in differing and request.ipv6:
+            hint = "to add IPv6, replace `subnets` by a new IPv4 subnet and an IPv6 subnet"
         raise Conflict(
             f"network {network.name} exists with other settings: {'; '.join(differing.values())}",
-            encryption_hint(updated, request)
-            or "only encryption, labels and subnets can change: copy the settings from meshctl export",
+            encryption_hint(updated, request) or hint,
         )
+    for text in (*request.gateways, *request.ip_range, *request.exclude):
+        if not outside_retired(updated, [text]):
+            what = f"{text} is in a subnet that network {network.name} retires"
+            raise Conflict(what, "delete it from `gateways`, `ip_range` and `exclude`")
     while added or retiring:  # an update adds one subnet of each family
         first = {prefix.version: prefix for prefix in reversed(added)}
         some = [first[version] for version in sorted(first)]

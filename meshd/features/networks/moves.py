@@ -1,6 +1,7 @@
 """Tells the operator how to move a network to another subnet, and what has yet to move."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from ipaddress import ip_network
 
 import msgspec
@@ -8,11 +9,13 @@ import msgspec
 from meshd import shell
 from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.addresses.layout import AddressLayout, Prefix
-from meshd.core.state.networks import pools
+from meshd.core.state.networks import pools, routed
+from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.prefixes import UsedPrefix, UsedPrefixSet
 from meshd.core.state.networks.request import taken_prefixes
 from meshd.core.state.networks.retired import is_retired
-from meshd.model import Endpoint, Kind, NetworkId, Service, Subnet, text_ip
+from meshd.core.state.networks.vips import vips_of
+from meshd.model import Endpoint, Kind, NetworkId, Rule, Service, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -35,22 +38,26 @@ class RemainingShape(msgspec.Struct, frozen=True):
 
 
 def move_command(cluster: Cluster, id_: NetworkId, old: Prefix, added: Iterable[Prefix] = ()) -> str:
-    """Return the command that replaces a subnet by a free one and by ``added``, or "" if none is free.
+    """Return the command that replaces a subnet by a free one and by ``added``, or "" if there is none.
 
-    An IPv6 subnet is replaced together with the IPv4 subnets that are paired with it.
+    The subnets that are paired with it are replaced too.
     """
     network = cluster.networks[id_]
-    spaces = [each for each in AddressLayout.build(id_, network).active_spaces if old in each.prefixes]
-    leaving = [old]
-    if old.version == 6 or any(each.version == 6 for each in map(_prefix_of, network.retired)):
-        leaving = [*dict.fromkeys(prefix for space in spaces for prefix in space.prefixes)]
+    options = network.options
+    if is_kubernetes(network) or vips_of(options) or routed.routed_address_lengths(options):
+        return ""  # these cannot move, or only to a subnet that the routers know
+    pairs = [space.prefixes for space in AddressLayout.build(id_, network).active_spaces]
+    last = next(pair[-1] for pair in pairs if old in pair)  # several pairs may share an IPv6 subnet
+    leaving = [*dict.fromkeys(prefix for pair in pairs if last in pair for prefix in pair)]
     settings = cluster.settings.pools
     ranges = [*map(ip_network, (*settings.v4, *settings.v6, *SPARE_POOLS))]
     ranges.append(pools.cluster_ula_prefix(cluster.secret))
     taken = taken_prefixes(cluster.claims, cluster.hosts.values())
-    taken.append(UsedPrefixSet(UsedPrefix(_prefix_of(each), "") for each in network.retired))
+    avoided = [ip_network(each.cidr) for each in network.retired]
+    avoided += (each for each in prefixes_in_rules(cluster, id_) if not any(map(each.overlaps, leaving)))
+    taken.append(UsedPrefixSet(UsedPrefix(each, "") for each in avoided))
     words = ["network", "update", cluster.network_name(id_)]
-    for each in {prefix.version: prefix for prefix in leaving}.values():
+    for _, each in sorted({prefix.version: prefix for prefix in leaving}.items()):
         if (free := pools.suggest_replacement(id_, network.driver, each, ranges, taken)) is None:
             return ""
         words += ["--add-subnet", str(free)]
@@ -59,8 +66,15 @@ def move_command(cluster: Cluster, id_: NetworkId, old: Prefix, added: Iterable[
     return shell.meshctl(*words)
 
 
-def _prefix_of(subnet: Subnet) -> Prefix:
-    return ip_network(subnet.cidr)
+def prefixes_in_rules(tables: Tables, id_: NetworkId) -> list[Prefix]:
+    """Return the addresses and prefixes that a network's policy rules name."""
+    rules = (item.body for kind in (Kind.RULE, Kind.LOCAL_RULE) for item in tables.store.live(kind))
+    own = [rule for rule in rules if isinstance(rule, Rule) and rule.network == id_]
+    found = []
+    for selector in sorted({each for rule in own for each in (rule.source, rule.destination)}):
+        with suppress(ValueError):
+            found.append(ip_network(selector))
+    return found
 
 
 def remaining(tables: Tables, id_: NetworkId) -> list[RemainingShape]:

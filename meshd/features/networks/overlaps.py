@@ -19,7 +19,6 @@ from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.state.addresses.layout import Prefix
 from meshd.core.state.networks import routed
 from meshd.core.state.networks.encrypted import is_encrypted
-from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.pools import cluster_ula_prefix, summarise_routes
 from meshd.core.state.networks.prefixes import parse_used_prefix
 from meshd.core.state.networks.retired import is_retired
@@ -91,7 +90,7 @@ def collision_alarm(cluster: Cluster, collision: Collision) -> Alarm:
     if is_retired(network, subnet.network_address.packed):
         inspect = shell.meshctl("network", "inspect", cluster.network_name(id_))
         return OVERLAP(what, "the subnet is retired; to see what has yet to leave it", remedy=inspect)
-    move = "" if is_kubernetes(network) else moves.move_command(cluster, id_, subnet)
+    move = moves.move_command(cluster, id_, subnet)
     if not route.connected:
         hint = f"move the network with `{move}`, or delete the route" if move else "delete the route"
         return OVERLAP(what, hint, remedy=shell.quote_command("ip", "route", "del", *words))

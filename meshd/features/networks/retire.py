@@ -1,7 +1,6 @@
 """Checks an update that retires subnets, or takes retired ones back into use. update.py carries it out."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from ipaddress import ip_network
 
 import msgspec
@@ -9,12 +8,13 @@ import msgspec
 from meshd import shell
 from meshd.core.state.addresses.layout import AddressLayout, Prefix
 from meshd.core.state.capabilities import describe_member
+from meshd.core.state.networks import routed
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.retired import active_subnets, all_subnets, is_retired
 from meshd.core.state.networks.vips import vips_of
 from meshd.errors import BadRequest, Conflict, OldVersion
 from meshd.features.networks import moves
-from meshd.model import Kind, Network, NetworkId, Rule, Subnet, text_first
+from meshd.model import Network, NetworkId, Subnet, text_first
 from meshd.system.agent import queries
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -80,7 +80,7 @@ def _check_pairs(layout: AddressLayout, active: Sequence[Subnet], *, is_adding: 
             pairs = (each.prefixes for each in layout.spaces if prefix in each.prefixes)
             partners = ", ".join(str(each) for pair in pairs for each in pair if each != prefix)
             raise BadRequest(
-                f"subnet {prefix} is paired with {partners}, and is useless without it; nothing was changed",
+                f"subnet {prefix} is paired with {partners}, so it cannot stay alone; nothing was changed",
                 "retire both subnets of a pair, and add an IPv4 and an IPv6 subnet in their place",
             )
     single = [str(each.prefixes[0]) for each in layout.active_spaces if len(each.prefixes) == 1]
@@ -135,32 +135,44 @@ async def check_containers_have_routes(cluster: Cluster, id_: NetworkId, after: 
 
 
 def warnings_about_users(tables: Tables, id_: NetworkId) -> Iterator[str]:
-    """Describe the clients and the policy rules that stop working when containers move."""
+    """Describe the services, clients and policy rules that do not follow the containers that move."""
     network = tables.networks[id_]
-    if clients := [each.name for each in moves.remaining(tables, id_) if each.kind == "client"]:
+    remaining = moves.remaining(tables, id_)
+    if services := [each.action for each in remaining if each.kind == "service"]:
+        yield f"move the services now, before their callers restart: {text_first(services, NAMED_MAX)}"
+    if clients := [each.name for each in remaining if each.kind == "client"]:
         yield (
             f"WireGuard clients cannot reach the new subnet until you move them: "
             f"{text_first(clients, NAMED_MAX)}"
         )
-    rules = (item.body for kind in (Kind.RULE, Kind.LOCAL_RULE) for item in tables.store.live(kind))
-    named = {
-        selector
-        for rule in rules
-        if isinstance(rule, Rule) and rule.network == id_
-        for selector in (rule.source, rule.destination)
-        if _overlaps_retired(network, selector)
-    }
-    if named:
+    if routed.routed_address_lengths(network.options):
+        yield f"network {network.name} is routed, so your routers need a route to its new subnet"
+    layout = AddressLayout.build(id_, network)
+    retired = [ip_network(each.cidr) for each in network.retired]
+    if named := [each for each in moves.prefixes_in_rules(tables, id_) if _is_bound(each, layout, retired)]:
         yield (
-            f"policy rules name {text_first(sorted(named), NAMED_MAX)}, and will not apply to the endpoints "
-            "that move; select those by name or label, and then remove the old rules"
+            f"policy rules name {text_first(named, NAMED_MAX)}, so they select other endpoints after the "
+            "move; select endpoints by name or label instead"
         )
 
 
-def _overlaps_retired(network: Network, selector: str) -> bool:
-    """Return whether a selector is an address or a prefix that has old addresses, but not all new ones."""
-    with suppress(ValueError):
-        prefix = ip_network(selector)
-        old = any(prefix.overlaps(ip_network(each.cidr)) for each in network.retired)
-        return old and not any(prefix.overlaps(ip_network(each.cidr)) for each in active_subnets(network))
-    return False
+def _is_bound(prefix: Prefix, layout: AddressLayout, retired: Sequence[Prefix]) -> bool:
+    """Return whether a prefix has old or new addresses, but not all of both."""
+    subnets = [each for each in (*retired, *layout.active_prefixes) if each.version == prefix.version]
+    covered = [prefix.overlaps(each) and prefix.prefixlen <= each.prefixlen for each in subnets]
+    return any(map(prefix.overlaps, subnets)) and not all(covered)
+
+
+def check_rules_admit_no_more(tables: Tables, id_: NetworkId, after: Network, left: Sequence[Prefix]) -> None:
+    """Raise Conflict if a rule for outside addresses would select the endpoints that leave these subnets."""
+    for prefix in moves.prefixes_in_rules(tables, id_):
+        for subnet in (ip_network(each.cidr) for each in active_subnets(after)):
+            is_wider = prefix.overlaps(subnet) and prefix.prefixlen < subnet.prefixlen
+            if is_wider and any(
+                each.version == prefix.version and not prefix.overlaps(each) for each in left
+            ):
+                raise Conflict(
+                    f"a policy rule names {prefix}, so it would also allow the endpoints that move to "
+                    f"{subnet}; nothing was changed",
+                    "choose another subnet, or change that rule",
+                )

@@ -1,6 +1,6 @@
 """Bridges the frames that a container sends through its gateway to another subnet of the same overlay.
 
-A container that was running when its network moved reaches the new subnet only by its default route. Routing
+A running container reaches a subnet that was added later, or a retired one, by its default route. Routing
 those packets would not work: the receiving host knows the sender by its MAC, and each host's conntrack would
 see only one direction. So the table ``meshd_subnets`` gives such a frame its target's MAC, before any other
 chain sees it. From there on, it is like a frame within one subnet.
@@ -33,9 +33,9 @@ _BRIDGE = f"""\
 
 
 def _needs_shortcut(network: Network) -> bool:
-    """Return whether an overlay has retired a subnet, and has several subnets of one IP family."""
+    """Return whether an overlay has several subnets of one IP family."""
     families = {":" in subnet.cidr for subnet in network.subnets}
-    return network.driver == "overlay" and bool(network.retired) and len(network.subnets) > len(families)
+    return network.driver == "overlay" and len(network.subnets) > len(families)
 
 
 class SubnetShortcut:
@@ -44,7 +44,8 @@ class SubnetShortcut:
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
         self._rules = Ruleset("subnets", _SETS, {"bridge": _BRIDGE})
-        self._networks: set[NetworkId] = set()
+        self._candidates: set[NetworkId] = set()  # the networks that need the table
+        self._networks: set[NetworkId] = set()  # those of them on which this host has an endpoint
 
     def hooks(self) -> Hooks:
         """Follow the networks and their endpoints."""
@@ -57,20 +58,25 @@ class SubnetShortcut:
         )
 
     def _follow_network(self, id_: NetworkId) -> None:
+        self._candidates.discard(id_)
+        if id_ in self._tables.networks and _needs_shortcut(self._tables.networks[id_]):
+            self._candidates.add(id_)
+        self._follow_use(id_)
+
+    def _follow_use(self, id_: NetworkId) -> None:
         tables = self._tables
-        network = tables.networks.get(id_)
-        is_needed = bool(network and _needs_shortcut(network) and tables.endpoints.at(id_, tables.me))
+        is_needed = id_ in self._candidates and bool(tables.endpoints.at(id_, tables.me))
         if is_needed != (id_ in self._networks):
             self._networks ^= {id_}
             for endpoint in tables.endpoints.on(id_):
                 self._put(endpoint)
 
     def _follow_endpoint(self, change: Change) -> None:
-        if not (self._networks or self._tables.retired_users):
+        if not (self._candidates or self._networks):
             return  # the usual case, and this runs for every endpoint of the cluster
         self._put(change.key.id)
         if isinstance(endpoint := change.body or change.former, Endpoint):
-            self._follow_network(endpoint.network)
+            self._follow_use(endpoint.network)
 
     def _put(self, id_: EndpointId) -> None:
         elements = {}

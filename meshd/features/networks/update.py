@@ -21,7 +21,7 @@ from meshd.core.state.networks.added_subnets import added_index_count, plan_addi
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.core.state.networks.request import check_added_subnets, check_labels
-from meshd.core.state.networks.retired import all_subnets
+from meshd.core.state.networks.retired import active_subnets, all_subnets
 from meshd.core.state.networks.subnets import choose_gateways, parse_subnets
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.networks import defaults, networks, obstacles, peer_waits, retire
@@ -158,6 +158,7 @@ def plan_subnet_update(
     """
     prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
     retiring = parse_subnets(wanted.retire_subnets, "retire-subnet")
+    active = [each.cidr for each in active_subnets(network)]
     unused = [each for each in prefixes if all(str(each) != subnet.cidr for subnet in network.subnets)]
     if _has_subnets(network, prefixes, wanted.gateways):
         check_added_subnets(network, unused, claims, cluster.hosts, cluster.me)  # those that were vacated
@@ -167,6 +168,7 @@ def plan_subnet_update(
         opens = plan_addition(id_, network, prefixes, wanted.gateways)
         network = msgspec.structs.replace(network, subnets=network.subnets + opens)
     after = retire.with_retired(id_, network, prefixes, retiring)
+    retire.check_rules_admit_no_more(cluster, id_, after, [each for each in retiring if str(each) in active])
     if retiring and network.driver != "bridge":
         retire.check_member_versions(cluster)
     return after

@@ -29,7 +29,8 @@ Installer = Callable[[str, RouteChanges], Awaitable[bool]]
 async def _list_changes(cluster: Cluster, call: RequestContext) -> list[RouteChanges]:
     """List the routes that this host's running containers on a network lack, or no longer need."""
     network = networks.find_by_name_or_id(cluster, call.path_value)
-    found = (route_changes(cluster, id_) for id_ in cluster.endpoints.at(network.id, cluster.me))
+    here = cluster.endpoints.at(network.id, cluster.me)
+    found = (route_changes(cluster, id_, thorough=True) for id_ in here)
     return sorted(filter(None, found), key=lambda each: each.name)
 
 
@@ -40,8 +41,8 @@ async def _confirm_changes(cluster: Cluster, call: RequestContext, body: RouteCh
 
 
 async def _record(cluster: Cluster, id_: EndpointId, done: RouteChanges) -> None:
-    if (due := route_changes(cluster, id_)) is not None:
-        added = {*due.add} & {*done.add}
+    if (due := route_changes(cluster, id_, thorough=True)) is not None:
+        added = {*due.add, *due.unless_routed} & {*done.add}
         routes = added.union(recorded_routes(cluster, id_)).difference(done.delete)
         await amend.update_attachment(cluster, id_, on_link=tuple(sorted(routes)))
 
@@ -93,7 +94,7 @@ class RerouteFeature(Feature):
         names = sorted(outdated[id_].name for id_ in moving if cluster.endpoints[id_].network == network)
         shown = cluster.network_name(network)
         what = (
-            f"network {shown} has moved, but these still have its old routes: {text_first(names, NAMED_MAX)}"
+            f"network {shown} has moved, but containers have outdated routes: {text_first(names, NAMED_MAX)}"
         )
         cluster.alarms.report(OUTDATED(what, remedy=shell.meshctl("network", "reroute", shown)))
 

@@ -14,6 +14,9 @@ class DnsNames:
         self._table = table
         self._name_keys: dict[ServiceId, list[tuple[NetworkId, bytes]]] = {}
         self._at: dict[tuple[NetworkId, bytes], ServiceId] = {}
+        # The services that have just moved. Their new address is withheld until this host's kernel has it,
+        # because conntrack would never translate a connection that began earlier.
+        self.unprogrammed: set[ServiceId] = set()
         table.listeners.append(self._reindex_service)
         for id_ in table:
             self._reindex_service(id_)
@@ -21,7 +24,15 @@ class DnsNames:
     def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
         """Return a service's virtual IP addresses, or nothing if the network has no such service."""
         service = self._table.named(network, name) if name.isascii() else None
-        return () if service is None else [ip for ip in service.ips if ip not in service.former_ips]
+        if service is None:
+            return ()
+        former = [ip for ip in service.ips if ip in service.former_ips]
+        if not former:
+            return service.ips
+        if service_id(network, name) in self.unprogrammed:
+            return former
+        # A new IP family waits for the end of the move, because only the backends that have moved have it.
+        return [ip for ip in service.ips if ip not in former and len(ip) in map(len, former)] or former
 
     def backends(self, network: NetworkId, name: str) -> Sequence[Backend]:
         """Return an existing service's backends."""

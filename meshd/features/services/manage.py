@@ -13,17 +13,19 @@ from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.capabilities import describe_member
 from meshd.core.state.networks.request import ID
+from meshd.core.state.networks.retired import serving_ips
 from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, NotFound, OldVersion
 from meshd.features.addresses import obtain, space
 from meshd.features.networks import encryption, networks, peer_waits
+from meshd.features.networks.retire import NAMED_MAX
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import records, spec
 from meshd.features.services.model.records import SettingsSource
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate, Settings
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.features.services.ports import hostports
-from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service
+from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service, text_first, text_ip
 from meshd.system.agent import unsafe_peers
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -169,13 +171,37 @@ async def move(ctx: ServiceContext, name: str) -> ServiceWriteResult:
         layout = AddressLayout.of(network)
         if not layout.is_retired(before.ips[0]):
             return ServiceWriteResult(id_, False, [])
-        async with _reserved_address(ctx, network) as (index, grants):
-            item = _live_service_record(cluster, id_)
-            if records.body_of(item).index != before.index:
-                raise Conflict(f"another host has just changed service {before.name}", "try again")
-            moved = records.moved_record(item, layout, index, grants, cluster.me, cluster.clock.wall_ms())
-            await cluster.writer.commit([*grants, moved])
-    return ServiceWriteResult(id_, True, await ctx.data_plane.settled())
+        if before.former_ips and not layout.is_retired(before.former_ips[0]):  # the move is being undone
+            await _write_move(cluster, before, records.former_address(before), [])
+        elif serving_ips(networks.settings_from_record(network), before) != before.ips:
+            raise Conflict(
+                f"service {before.name} still answers at its earlier address "
+                f"{text_ip(before.former_ips[0])}, which a further move would end; nothing was changed",
+                f"first move the rest of that subnet; see meshctl network inspect {layout.name}",
+            )
+        else:
+            async with _reserved_address(ctx, network) as (index, grants):
+                grant = b"".join(each.id for each in grants)
+                address = records.ServiceAddress(index, layout.ips(index), cluster.me, grant)
+                await _write_move(cluster, before, address, grants)
+    endpoints = (cluster.endpoints[each] for each in cluster.endpoints.on(network.id))
+    warnings = []
+    if early := sorted(each.name for each in endpoints if each.ips and not layout.is_retired(each.ips[0])):
+        warnings.append(
+            f"these endpoints have moved before the service: {text_first(early, NAMED_MAX)}; restart any "
+            f"that have looked up {before.name} only once, because its old address ends with the old subnet"
+        )
+    return ServiceWriteResult(id_, True, warnings + await ctx.data_plane.settled())
+
+
+async def _write_move(
+    cluster: Cluster, before: Service, address: records.ServiceAddress, grants: list[Item]
+) -> None:
+    item = _live_service_record(cluster, service_id(before.network, before.name))
+    if records.body_of(item).index != before.index:
+        raise Conflict(f"another host has just changed service {before.name}", "try again")
+    moved = records.moved_record(item, address, cluster.me, cluster.clock.wall_ms())
+    await cluster.writer.commit([*grants, moved])
 
 
 async def remove(ctx: ServiceContext, name: str) -> Item:

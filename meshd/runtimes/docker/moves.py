@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_address, ip_network
 
 from meshd import shell
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.docker import SHORT_ID
 from meshd.errors import BadRequest
@@ -71,5 +72,6 @@ def _containers_fixed_outside(tables: Tables, network: NetworkId, cidrs: list[st
         endpoint = tables.endpoints[id_]
         container = tables.attachments[id_].container
         is_inside = any(ip_address(endpoint.ips[0]) in ip_network(each) for each in cidrs)
-        if container is not None and not container.automatic and not is_inside:
+        is_container = kind_of(endpoint) in (EndpointKind.CONTAINER, EndpointKind.DOCKER)
+        if is_container and container is not None and not container.automatic and not is_inside:
             yield endpoint.name

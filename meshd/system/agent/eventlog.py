@@ -163,7 +163,10 @@ class ClusterEventReporter:
         name = network.name
         id_ = text_id(network_id)
         labels = network.labels
-        self._publish("network-updated", network=name, id=id_, subnets=subnets, labels=labels)
+        retired = [subnet.cidr for subnet in network.retired]
+        self._publish(
+            "network-updated", network=name, id=id_, subnets=subnets, labels=labels, retired=retired
+        )
 
     def check_grant_conflicts(self, grant: Grant) -> None:
         """Check a grant for conflicts, unless its network is removed and so needs no address space."""

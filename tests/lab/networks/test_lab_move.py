@@ -133,6 +133,9 @@ def test_old_and_new_addresses_reach_each_other_and_policy_follows(operator, kin
             for protocol, size in (("tcp", 50_000), ("udp", 4000)):
                 seen = ask(source.ns, target.ips[family], 8000, protocol, size=size)
                 assert seen == (target.name, source.ips[family])
+    for host, ends in ((one, ("old0", "new1")), (two, ("old0", "new1")), (two, ("new0", "old1"))):
+        traced = host.meshctl("trace", *ends, "--port", "8000")
+        assert traced.returncode == 0, traced.stdout
 
     two.json("policy", "allow", "blue", "--from", "old0", "--to", "new1")
     two.json("policy", "allow", "blue", "--from", "new0", "--to", "old1")
@@ -142,7 +145,6 @@ def test_old_and_new_addresses_reach_each_other_and_policy_follows(operator, kin
         reached = pool.map(lambda pair: answers(pair[0].ns, pair[1].v4, 8000), pairs)
         allowed = {(source.name, target.name) for source, target in itertools.compress(pairs, reached)}
         assert allowed == {("old0", "new1"), ("new0", "old1")}
-    assert one.meshctl("trace", "old0", "new1", "--port", "8000").returncode == 0
     for each in old:
         advice.reattach(each)
     wait_vacated(hosts)
@@ -152,32 +154,42 @@ def test_old_and_new_addresses_reach_each_other_and_policy_follows(operator, kin
 
 
 @long
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_replicated_service_never_fails_during_a_move_that_adds_ipv6(operator, stack, kind):
+@pytest.mark.parametrize(("kind", "netfilter"), [*((kind, False) for kind in KINDS), ("plain", True)])
+def test_a_replicated_service_never_fails_during_a_move_that_adds_ipv6(operator, stack, kind, netfilter):
     one, two, three = hosts = start(operator, 3, *KINDS[kind])
+    if netfilter not in br_netfilter_modes(operator.lab):  # this stops in the mode that it finds
+        pytest.skip("the kernel lacks br_netfilter")
     web = [operator.attach(host, f"web{n}", "--alias", "web") for n, host in enumerate((one, two))]
     caller, db, other = map(operator.attach, (one, two, three), ("caller", "db", "other"))
     published = () if kind == "internal" else ("--publish", "8080:8000")
-    (old_vip,) = one.json("service", "create", "blue", "web", "--port", "8000", *published)["ips"]
+    settings = ("--port", "8000", "--check", "tcp:8000", *published)
+    (old_vip,) = one.json("service", "create", "blue", "web", *settings)["ips"]
     one.json("policy", "allow", "blue", "--from", "web", "--to", "db")
     one.json("policy", "isolate", "blue", "--select", "db")
     wait_for("the service answers", SETTLE_S, lambda: answers(caller.ns, old_vip, 8000))
+    if published:
+        wait_for("the port answers", SETTLE_S, lambda: answers(operator.lab.lan, wires.address(3), 8080))
     held = stack.enter_context(connect(caller.ns, other.v4, 8000))
 
     def check_paths():
-        for _ in br_netfilter_modes(operator.lab):
-            for source in (*web, caller, other):
-                for target in (each for each in (*web, caller, other) if each is not source):
-                    assert ask(source.ns, target.v4, 8000, size=50_000) == (target.name, source.v4)
-                    assert ask(source.ns, target.v4, 8000, "udp") == (target.name, source.v4)
-            assert [ask(each.ns, db.v4, 8000)[0] for each in web] == ["db", "db"]
-            with promise("an isolated endpoint gets only what a rule allows"):
-                assert not answers(caller.ns, db.v4, 8000)
+        for source, target in itertools.permutations((*web, caller, other), 2):
+            assert ask(source.ns, target.v4, 8000, size=50_000) == (target.name, source.v4)
+            assert ask(source.ns, target.v4, 8000, "udp") == (target.name, source.v4)
+        assert [ask(each.ns, db.v4, 8000)[0] for each in web] == ["db", "db"]
+        with promise("an isolated endpoint gets only what a rule allows"):
+            assert not answers(caller.ns, db.v4, 8000)
 
     def restart(backend):
         backend.host.json("service", "drain", "web")
         new = advice.reattach(backend, "--alias", "web")
-        advice.flows(caller, new)
+        wait_for(
+            f"{new.name} is ready",
+            SETTLE_S,
+            lambda: all(
+                [each["state"] for each in host.get("services", "web")["backends"]] == ["ready"] * 2
+                for host in hosts
+            ),
+        )
         return new
 
     with (
@@ -211,7 +223,7 @@ def test_a_replicated_service_never_fails_during_a_move_that_adds_ipv6(operator,
         assert ask(other.ns, vip, 8000)[0] in ("web0", "web1")
     for host in hosts:
         if needed_routes and host is not three:  # the last container to move gets no route to the old subnet
-            advice.run(host, advice.printed(host, r"still have its old routes: .*; run: (.*)"))
+            advice.run(host, advice.printed(host, r"have outdated routes: .*; run: (.*)"))
         advice.ends(host)
     assert all("10.1.0." not in wires.ip("-n", each.ns, "route", "show", "table", "all") for each in web)
     one.json("network", "create", "green", "--subnet", OLD)
@@ -251,9 +263,21 @@ def test_a_second_network_gets_its_routes_also_on_a_host_that_was_away(operator,
     assert "the containers on host2 may lack a route" in one.meshctl(*MOVE).stderr
     web = advice.reattach(web)
     two.start()
-    advice.run(two, advice.printed(two, r"still have its old routes: db; run: (.*)"))
+    advice.run(two, advice.printed(two, r"have outdated routes: db; run: (.*)"))
     advice.flows(web, db)
     advice.ends(two)
+
+
+@long
+def test_a_container_that_moves_loses_its_default_route_to_another_network_but_not_its_peers(operator):
+    one, two = operator.hosts(2)
+    one.json("network", "create", "front", "--subnet", "10.9.0.0/24")
+    web, db = operator.attach(one, "web"), operator.attach(two, "db")
+    one.json("attach", "front", "--netns", web.ns)
+    assert not move(one)
+    web = advice.reattach(web)
+    assert web.endpoint["ifname"] == "eth0"
+    advice.flows(web, db)
 
 
 @long
@@ -293,6 +317,33 @@ def test_a_guest_keeps_its_address_when_it_migrates_and_moves_when_it_boots(oper
     assert is_new(guest.v4)
     wait_for("the guest answers", SETTLE_S, lambda: answers(web.ns, guest.v4, 8000))
     wait_vacated([one, two])
+
+
+@long
+def test_running_containers_reach_a_subnet_that_is_added_or_taken_back(operator):
+    one, two = operator.hosts(2)
+    advice.run(one, "for each in /proc/sys/net/ipv4/conf/*/send_redirects; do echo 0 > $each; done")
+    old = operator.attach(one, "old")
+    move(one)
+    new = operator.attach(two, "new")
+    one.json("network", "update", "blue", "--add-subnet", OLD)
+    one.json("network", "update", "blue", "--add-subnet", "10.3.0.0/24")
+    for each in (new, operator.attach(two, "third", "--ip", "10.3.0.9")):
+        advice.flows(old, each)
+
+
+@long
+def test_reroute_helps_a_container_whose_default_route_leads_elsewhere(operator):
+    one, two = operator.hosts(2)
+    tunnelled, plain = operator.attach(one, "tunnelled"), operator.attach(one, "plain")
+    commands = ["link add tun9 up type veth peer tun8", "link set tun8 up", "route replace default dev tun9"]
+    wires.batch(tunnelled.ns, commands)
+    move(one)
+    new = operator.attach(two, "new")
+    advice.flows(plain, new)
+    assert not answers(tunnelled.ns, new.v4, 8000)
+    assert advice.run(one, "meshctl network reroute blue") == "updated tunnelled\n"
+    advice.flows(tunnelled, new)
 
 
 @long

@@ -172,7 +172,7 @@ ITEMS: dict[str, Item] = {
         Network("moved", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), retired=(Subnet("10.1.0.0/24", "10.1.0.1"),)),
     ),
     "service-moved": Item(
-        Kind.SERVICE, b"\xb8" * 16, Version(7, 1, A), Service(NET, "shop", 9, (V4,), A, former_index=7, former_ips=(V6,))
+        Kind.SERVICE, b"\xb8" * 16, Version(7, 1, A), Service(NET, "shop", 9, (V4,), A, former_index=7, former_ips=(V6,), former_creator=B, former_grant=A)
     ),
     "network": Item(Kind.NETWORK, NET, Version(0, 3, A), NETWORK),
     "network-removed": Item(Kind.NETWORK, B, Version(0, 4, A), Removed("green"), dead=True),

@@ -263,10 +263,12 @@ class AddressLayout(msgspec.Struct, frozen=True):
     def check_not_retired(self, ips: Sequence[bytes]) -> None:
         """Raise BadRequest if one of the network's addresses ``ips`` is retired."""
         for ip in filter(self.is_retired, ips):
-            raise BadRequest(
-                f"{parse_address(ip)} belongs to a retired subnet of network {self.name}",
-                f"choose an address in {self.text}, or omit the address",
-            )
+            address = parse_address(ip)
+            if any(address in prefix for prefix in self.active_prefixes):
+                what = f"{address} is paired with an address in a retired subnet of network {self.name}"
+                raise BadRequest(what, "omit the address, or give only an IPv4 address")
+            what = f"{address} belongs to a retired subnet of network {self.name}"
+            raise BadRequest(what, f"choose an address in {self.text}, or omit the address")
 
     def index_space_containing(self, index: int) -> IndexSpace | None:
         """Return the range of indices that contains ``index``, or None."""

@@ -70,8 +70,11 @@ def plan_addition(
     has = {prefix.version for each in layout.active_spaces[:1] for prefix in each.prefixes}
     space = layout.index_space_containing(start)
     lacks = has - {prefix.version for prefix in space.prefixes} if space is not None else has
-    if space is not None and space.retired:  # it would be paired with a retired IPv6 subnet
-        lacks = {6}
+    if space is not None and space.retired:
+        raise BadRequest(
+            f"subnet {prefixes[0]} would be paired with the retired subnet {space.prefixes[-1]}",
+            "add an IPv6 subnet in the same command by passing --add-subnet twice",
+        )
     if lacks:
         raise BadRequest(
             f"subnet {prefixes[0]} needs a matching IPv{min(lacks)} subnet, because network {network.name} "

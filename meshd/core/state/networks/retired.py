@@ -47,8 +47,10 @@ def serving_ips(network: Network, service: Service) -> tuple[bytes, ...]:
     Its former ones are among them until their subnet is vacated, because the containers that have not
     restarted may have resolved the service's name only once.
     """
-    homes = (retired_subnet_of(network, ip) for ip in service.former_ips)
-    return service.ips + service.former_ips if any(each in network.subnets for each in homes) else service.ips
+    for ip in service.former_ips[:1]:
+        if any(ip_address(ip) in _prefix(subnet.cidr) for subnet in network.subnets):
+            return service.ips + service.former_ips
+    return service.ips
 
 
 class RetiredSubnetUsers:

@@ -134,7 +134,7 @@ def _link_down(leg: LegEvidence) -> LegFindings:
 @check(if_stalled=True)
 def _no_route(leg: LegEvidence) -> LegFindings:
     device = leg.survey.device("interface")
-    yield from causes.no_route_faults(leg.place, leg.route, leg.way.path.gateway, device.name)
+    yield from causes.no_route_faults(leg.place, leg.route, leg.way.gateway, device.name)
 
 
 @check(PathSegmentKind.ROUTER_IN, if_stalled=True)
@@ -365,7 +365,7 @@ def _check_container_route(leg: LegEvidence) -> LegFindings:
     yield from causes.arp_disabled_faults(place, device if path.routed else None)
     if route is None or route.kind not in ("unicast", "local"):
         return
-    via_gateway = bool(route.gateway) and route.gateway == path.gateway
+    via_gateway = bool(route.gateway) and route.gateway == way.gateway
     if device is not None and way.on_link:
         yield from causes.subnet_overlap_faults(place, route, device, path.subnet, path.network)
     # A container reaches its network's other subnets directly, by a route or after the gateway's redirect.
@@ -391,7 +391,7 @@ def _wrong_gateway(leg: LegEvidence, route: Route, device: Device) -> Fault | La
     place = leg.place
     path = leg.way.path
     default = route.prefix.endswith("/0")
-    fault = causes.wrong_route_fault(place, route, f"not via {path.network}'s gateway {path.gateway}")
+    fault = causes.wrong_route_fault(place, route, f"not via {path.network}'s gateway {leg.way.gateway}")
     if route.device != device.name and route.neighbour != "failed" and default:
         return LastSeenLocation(
             fault.detail, place.host, "trace from the container's endpoint on that interface"
@@ -401,7 +401,7 @@ def _wrong_gateway(leg: LegEvidence, route: Route, device: Device) -> Fault | La
     if fault.command and not foreign:
         return fault
     destination = route.destination if foreign else "default"
-    entry = (destination, "via", path.gateway, "dev", device.name)
+    entry = (destination, "via", leg.way.gateway, "dev", device.name)
     return place.fault(Cause.ROUTE, fault.detail, "ip", "route", "replace", *entry)
 
 
@@ -451,7 +451,7 @@ def _unanswered_neighbour_lookup(leg: LegEvidence, addresses: list[str]) -> LegF
     path = leg.way.path
     sender = leg.way.sender
     receiver = leg.way.receiver
-    hop = receiver.ip if way.on_link else path.gateway
+    hop = receiver.ip if way.on_link else way.gateway
     devices = leg.survey.devices
     resolution = TrafficToAccept.neighbour_resolution(hop)
     if hop not in addresses:
@@ -461,7 +461,7 @@ def _unanswered_neighbour_lookup(leg: LegEvidence, addresses: list[str]) -> LegF
             "or that is other traffic and its firewall drops these packets"
         )
         yield inside_container_fault(path, sender, detail)
-    elif hop == path.gateway:
+    elif hop == way.gateway:
         yield from causes.arp_ignore_faults(leg.place, devices.get("bridge"), leg.survey)
         yield from causes.tc_drop_faults(leg.place, [devices.get("bridge")], "the gateway's packets")
     elif sender.host == receiver.host:

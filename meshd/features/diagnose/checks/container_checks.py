@@ -126,7 +126,9 @@ def _interface_repair_fault(path: PathEvidence, end: End, device: str, detail: s
         nodad = ["nodad"] if ":" in address else []
         commands.append(shell.quote_command("ip", "address", "replace", address, "dev", device, *nodad))
         # Adding the route may fail harmlessly: another network may provide the container's default route.
-        route = shell.quote_command("ip", "route", "add", "default", "via", path.gateway, "dev", device)
+        route = shell.quote_command(
+            "ip", "route", "add", "default", "via", path.gateway_of(end), "dev", device
+        )
         if path.gateway:
             commands.append(f"({route} || true)")
     hint = "" if first else "restore it"

@@ -191,6 +191,7 @@ class Way:
         receiver = path.target if direction == "out" else path.source
         self.sender = sender
         self.receiver = receiver
+        self.gateway = path.gateway_of(sender)
         self.near = FaultLocation(sender.host_name)
         self.far = FaultLocation(receiver.host_name)
         self.near_survey = path.survey(sender)

@@ -10,14 +10,12 @@ updates (state/edits.py). If two hosts create the same service, the later creati
 every update. So a replaced or removed service never comes back, and its address can safely be returned.
 """
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from meshd.core.state import edits
 from meshd.core.state.addresses.grants import GrantBook, grant_to_record
-from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import SERVICES
 from meshd.features.services.model.spec import Settings
 from meshd.features.services.model.table import service_id
@@ -76,19 +74,32 @@ def updated_record(
     )
 
 
-def moved_record(
-    item: Item, layout: AddressLayout, index: int, grants: Sequence[Item], me: HostId, now_ms: int
-) -> Item:
-    """Build the next version of a service's record, with the address that the host ``me`` has reserved."""
+class ServiceAddress(msgspec.Struct, frozen=True):
+    """A service's address and its reservation. The fields are those of ``Service``."""
+
+    index: int
+    ips: tuple[bytes, ...]
+    creator: HostId
+    grant: bytes
+
+
+def former_address(service: Service) -> ServiceAddress:
+    """Return the address that a service had before it moved."""
+    return ServiceAddress(
+        service.former_index, service.former_ips, service.former_creator, service.former_grant
+    )
+
+
+def moved_record(item: Item, address: ServiceAddress, me: HostId, now_ms: int) -> Item:
+    """Build the next version of a service's record, in which its present address becomes the former one."""
     before = body_of(item)
     body = msgspec.structs.replace(
         before,
-        index=index,
-        ips=layout.ips(index),
-        creator=me,
-        grant=b"".join(grant.id for grant in grants),
+        **msgspec.structs.asdict(address),
         former_index=before.index,
         former_ips=before.ips,
+        former_creator=before.creator,
+        former_grant=before.grant,
     )
     return edits.with_version_history(
         item, Item(item.kind, item.id, edits.edit_version(item, me, now_ms), body)

@@ -265,6 +265,8 @@ async def test_a_file_that_replaces_a_subnet_moves_the_network(site):
     before = "[network.blue]\nsubnets = '10.1.0.0/24'\nip_range = '10.1.0.128/25'\nexclude = '10.1.0.9'\n"
     after = "[network.blue]\nsubnets = ['10.9.0.0/24', 'fd00:9::/64']\n"
     await site.apply(before)
+    assert "replace `subnets`" in (await error(site, before + "ipv6 = true"))["hint"]
+    assert "10.1.0.9 is in a subnet that" in (await error(site, after + "exclude = '10.1.0.9'"))["what"]
     (change,) = (await site.apply(after))["changes"]
     assert change["detail"] == "add subnet 10.9.0.0/24; add subnet fd00:9::/64; retire subnet 10.1.0.0/24"
     assert (await site.ok("GET", "networks/blue"))["subnets"] == ["10.9.0.0/24", "fd00:9::/64"]

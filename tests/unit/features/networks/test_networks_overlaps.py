@@ -16,7 +16,7 @@ from tests.support.world import World, attach
 
 DOCKERS = "br-0123456789ab"
 SUBNETS = ("10.1.0.0/20", "fd00:1::/64")
-MOVE = "/20 --retire-subnet 10.1.0.0/20"
+MOVE = "/64 --retire-subnet 10.1.0.0/20 --retire-subnet fd00:1::/64"
 
 
 def route(prefix, device, via="", *, connected=True):
@@ -30,7 +30,7 @@ def route(prefix, device, via="", *, connected=True):
         (route("10.1.0.0/16", DOCKERS), {}, ": docker network rm 0123456789ab"),
         (route("10.1.0.0/20", "virbr0"), {}, MOVE),
         (route("10.1.0.0/16", "office"), {}, MOVE),
-        (route("fd00:1::/48", "office"), {}, "/64 --retire-subnet 10.1.0.0/20 --retire-subnet fd00:1::/64"),
+        (route("fd00:1::/48", "office"), {}, MOVE),
         (route("10.1.0.0/16", "office"), {"routed": "ipv4"}, None),
         (route("10.0.0.0/8", "wg0"), {}, None),
         (route("10.1.0.0/16", "eth1", "192.0.2.9"), {}, None),

@@ -1,9 +1,12 @@
 """Retiring subnets, on hosts in memory (tests/support/world.py)."""
 
 import shlex
+from ipaddress import ip_network
 
 import msgspec
 import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, OldVersion, Unavailable
@@ -26,6 +29,14 @@ OLD6, NEW6 = "fd00:1::/64", "fd00:2::/64"
 
 def change(add=(), retire=()):
     return NetworkUpdate(add_subnets=tuple(add), retire_subnets=tuple(retire))
+
+
+def as_update(command):
+    words = shlex.split(command)[4:]
+    pairs = [*zip(words[::2], words[1::2], strict=True)]
+    return change(
+        *([cidr for flag, cidr in pairs if flag == each] for each in ("--add-subnet", "--retire-subnet"))
+    )
 
 
 MOVE = change([NEW], [OLD])
@@ -131,10 +142,7 @@ async def test_the_hint_for_an_ipv6_subnet_is_the_command_that_adds_ipv6():
     await blue(host, OLD, THIRD)
     with pytest.raises(BadRequest) as caught:
         await update_network(host, "blue", change([NEW6]))
-    words = shlex.split(caught.value.hint.partition(": ")[2])[4:]
-    pairs = [*zip(words[::2], words[1::2], strict=True)]
-    given = ([cidr for flag, cidr in pairs if flag == each] for each in ("--add-subnet", "--retire-subnet"))
-    await update_network(host, "blue", change(*given))
+    await update_network(host, "blue", as_update(caught.value.hint.partition(": ")[2]))
     assert homes(await start(host, 1))[1] == "fd00:2"
 
 
@@ -153,7 +161,7 @@ async def test_an_ipv4_subnet_is_never_paired_with_a_retired_ipv6_subnet():
     (host,) = World().hosts
     await blue(host, OLD, OLD6)
     await update_network(host, "blue", change([NEW, NEW6], [OLD, OLD6]))
-    with pytest.raises(BadRequest, match="needs a matching IPv6 subnet"):
+    with pytest.raises(BadRequest, match="would be paired with the retired subnet"):
         await update_network(host, "blue", change([THIRD]))
 
 
@@ -201,15 +209,40 @@ async def test_a_network_whose_removal_is_undone_keeps_its_vacated_subnets():
     assert host.store.body(Kind.NETWORK, item.id).subnets == item.body.subnets
 
 
-async def test_a_rule_that_names_old_addresses_is_reported():
-    (host,) = World().hosts
-    item = await blue(host)
-    rules = [Rule(item.id, source, "db") for source in (OLD, "10.0.0.0/8", "web")]
+async def allow(host, network, *sources):
+    rules = [Rule(network.id, source, "db") for source in sources]
     await host.writer.commit(
         [Item(Kind.RULE, bytes([n]) * 16, Version(0, 1, host.me), rule) for n, rule in enumerate(rules)]
     )
+
+
+async def test_the_rules_that_name_old_or_new_addresses_are_reported():
+    (host,) = World().hosts
+    item = await blue(host, OLD, OLD6)
+    await allow(host, item, OLD, "10.2.0.7", "fd00:1::5", OLD6, "10.0.0.0/8", "192.0.2.0/24", "web")
     (warning,) = await update.update_network(host, host.features.networks.grant_requests, "blue", MOVE)
-    assert warning.startswith(f"policy rules name {OLD}, and will not apply")
+    assert warning.startswith(f"policy rules name {OLD}, 10.2.0.7/32, fd00:1::5/128, so")
+
+
+async def test_a_network_does_not_move_into_a_prefix_that_a_rule_allows():
+    (host,) = World().hosts
+    item = await blue(host)
+    await allow(host, item, "10.2.0.0/16", "10.128.0.0/9")
+    with pytest.raises(Conflict, match="would also allow the endpoints that move"):
+        await update_network(host, "blue", MOVE)
+    assert subnets(host) == [OLD]
+    await update_network(host, "blue", as_update(moves.move_command(host, item.id, ip_network(OLD))))
+
+
+@pytest.mark.parametrize(
+    "first", [[OLD], [OLD, "fd00:1::/112"], [NEW, OLD, NEW6, OLD6], [NEW, OLD, OLD6], [OLD6]]
+)
+async def test_the_suggested_command_works(first):
+    (host,) = World().hosts
+    item = await blue(host, *first)
+    old = OLD if OLD in first else OLD6
+    await update_network(host, "blue", as_update(moves.move_command(host, item.id, ip_network(old))))
+    assert old not in subnets(host)
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
@@ -222,7 +255,10 @@ async def test_a_moved_service_answers_at_its_old_address_until_that_subnet_is_v
     assert not (await manage.move(ctx, "web")).changed
     caller = await start(host, 1)
     await update_network(host, "blue", MOVE)
-    assert (await manage.move(ctx, "web")).changed
+    early = await start(host, 3)
+    (warning,) = (await manage.move(ctx, "web")).warnings
+    assert "have moved before the service: c3;" in warning
+    await stop(host, early)
     new_ip, kept_ip = ctx.service_table[id_].ips
     assert (text_ip(new_ip)[:4], kept_ip) == ("10.2", old_ip)
     policy = host.features.policy.policies.of
@@ -231,6 +267,56 @@ async def test_a_moved_service_answers_at_its_old_address_until_that_subnet_is_v
     await stop(host, caller)
     assert ctx.service_table[id_].ips == policy(item.id).services["web"].ips == (new_ip,)
 
-    await update_network(host, "blue", change([OLD]))
+    await update_network(host, "blue", change([OLD], [NEW]))
     with pytest.raises((Conflict, Unavailable), match="service"):
         await start(host, 2, ips=(text_ip(old_ip),))
+    assert ctx.service_table[id_].ips == (new_ip, old_ip)
+    await manage.move(ctx, "web")
+    assert ctx.service_table[id_].ips == (old_ip,)
+    await manage.remove(ctx, "web")
+    await start(host, 2, ips=(text_ip(old_ip),))
+
+
+async def test_a_moved_services_name_gets_an_address_only_once_that_works(nursery):
+    world = World()
+    (host,) = world.hosts
+    item = await blue(host)
+    services = host.features.services
+    await manage.create(services.ctx, ServiceRequest("blue", "web", ports=("80",)))
+    caller = await start(host, 1)
+    await update_network(host, "blue", change([NEW, NEW6], [OLD]))
+
+    def answers():
+        return [text_ip(ip)[:4] for ip in services.dns_names.addresses(item.id, "web")]
+
+    programmed = trio.Event()
+
+    async def settled():
+        await programmed.wait()
+        return []
+
+    world.nursery, services.data_plane.settled = nursery, settled
+    nursery.start_soon(manage.move, services.ctx, "web")
+    await wait_all_tasks_blocked()
+    assert answers() == ["10.1"]
+    programmed.set()
+    await wait_all_tasks_blocked()
+    assert answers() == ["10.2"]
+    await stop(host, caller)
+    assert answers() == ["10.2", "fd00"]
+
+
+async def test_a_service_does_not_move_again_while_its_earlier_address_is_needed():
+    (host,) = World().hosts
+    await blue(host)
+    ctx = host.features.services.ctx
+    await manage.create(ctx, ServiceRequest("blue", "web", ports=("80",)))
+    caller = await start(host, 1)
+    await update_network(host, "blue", MOVE)
+    await manage.move(ctx, "web")
+    await update_network(host, "blue", change([THIRD], [NEW]))
+    with pytest.raises(Conflict, match="still answers at its earlier address"):
+        await manage.move(ctx, "web")
+    await stop(host, caller)
+    await manage.move(ctx, "web")
+    assert subnets(host) == [THIRD]

@@ -158,7 +158,7 @@ OF_E5 = {**OF_BLUE, "host": "p", "host_id": PEER.hex(), "name": "e5", "ips": ["1
         ([Kind.FORGOTTEN], None, ME, Forgotten("o", "p"), "host-forgotten", {"host": "o", "by": "p"}),
         ([Kind.FORGOTTEN], Forgotten("o", "h"), ME, Forgotten("o", "p"), "", {}),
         (NETWORKS, Removed("blue"), ME, BLUE, "network-created", OF_BLUE),
-        (NETWORKS, BLUE, ME, BLUE, "network-updated", {**OF_BLUE, "subnets": ["10.1.0.0/24"], "labels": {"a": "b"}}),
+        (NETWORKS, BLUE, ME, BLUE, "network-updated", {**OF_BLUE, "subnets": ["10.1.0.0/24"], "labels": {"a": "b"}, "retired": []}),
         (NETWORKS, BLUE, ME, Removed("blue"), "network-removed", OF_BLUE),
         (NETWORKS, BLUE, ME, None, "network-removed", OF_BLUE),
         (NETWORKS, None, ME, Removed("blue"), "network-removed", OF_BLUE),
