@@ -117,9 +117,7 @@ def start(operator, count, *flags):
 @pytest.mark.parametrize("kind", long_except(KINDS, "plain"))
 def test_old_and_new_addresses_reach_each_other_and_policy_follows(operator, kind):
     one, two = hosts = start(operator, 2, "--subnet", OLD6, *KINDS[kind])
-    for host in hosts:  # as firewalld does; and a redirect would hide a fault after the first packet
-        rule = "chain forward { type filter hook forward priority 0; ct state invalid drop; }"
-        wires.nft(host.ns, f"table inet own {{ {rule}; }}")
+    for host in hosts:  # a redirect would hide a fault after the first packet
         advice.run(host, "for each in /proc/sys/net/ipv4/conf/*/send_redirects; do echo 0 > $each; done")
     old = [operator.attach(host, f"old{n}") for n, host in enumerate(hosts)]
     move(one, "--add-subnet", NEW6, "--retire-subnet", OLD6)
@@ -127,15 +125,18 @@ def test_old_and_new_addresses_reach_each_other_and_policy_follows(operator, kin
     assert [is_new(each.v4) for each in (*old, *new)] == [False, False, True, True]
     advice.flows(old[0], new[1])
     advice.flows(old[1], new[0])
+    for host, ends in ((one, ("old0", "new1")), (two, ("old0", "new1")), (two, ("new0", "old1"))):
+        traced = host.meshctl("trace", *ends, "--port", "8000")
+        assert traced.returncode == 0, traced.stdout
+    for host in hosts:  # as firewalld does
+        rule = "chain forward { type filter hook forward priority 0; ct state invalid drop; }"
+        wires.nft(host.ns, f"table inet own {{ {rule}; }}")
     pairs = [pair for each in itertools.product(old, new) for pair in (each, each[::-1])]
     for _ in br_netfilter_modes(operator.lab):
         for (source, target), family in itertools.product(pairs, (0, 1)):
             for protocol, size in (("tcp", 50_000), ("udp", 4000)):
                 seen = ask(source.ns, target.ips[family], 8000, protocol, size=size)
                 assert seen == (target.name, source.ips[family])
-    for host, ends in ((one, ("old0", "new1")), (two, ("old0", "new1")), (two, ("new0", "old1"))):
-        traced = host.meshctl("trace", *ends, "--port", "8000")
-        assert traced.returncode == 0, traced.stdout
 
     two.json("policy", "allow", "blue", "--from", "old0", "--to", "new1")
     two.json("policy", "allow", "blue", "--from", "new0", "--to", "old1")
