@@ -44,7 +44,8 @@ def _changed_address_alarm(tables: Tables, formers: FormerAddresses, since_ms: i
         if any(each.index == endpoint.index for each in had):
             continue
         for former in had[:1]:
-            if is_retired(tables.networks[endpoint.network], former.ips[0]):
+            network = tables.networks.get(endpoint.network)
+            if network is not None and is_retired(network, former.ips[0]):
                 continue  # the operator has asked for the change
             if former.is_kept and former.container.automatic and former.ifname == attachment.ifname:
                 name = container.name or endpoint.name

@@ -47,7 +47,9 @@ def move_command(cluster: Cluster, id_: NetworkId, old: Prefix, added: Iterable[
     if is_kubernetes(network) or vips_of(options) or routed.routed_address_lengths(options):
         return ""  # these cannot move, or only to a subnet that the routers know
     pairs = [space.prefixes for space in AddressLayout.build(id_, network).active_spaces]
-    last = next(pair[-1] for pair in pairs if old in pair)  # several pairs may share an IPv6 subnet
+    last = next((pair[-1] for pair in pairs if old in pair), None)  # several pairs may share an IPv6 subnet
+    if last is None:
+        return ""
     leaving = [*dict.fromkeys(prefix for pair in pairs if last in pair for prefix in pair)]
     settings = cluster.settings.pools
     ranges = [*map(ip_network, (*settings.v4, *settings.v6, *SPARE_POOLS))]

@@ -1,6 +1,6 @@
 """Finds what Docker cannot move to a network's new subnet.
 
-A Docker network keeps its subnets for good. That is usually harmless, because Docker accepts any address from
+A Docker network never changes its subnets. That is usually harmless, because Docker accepts any address from
 meshd's IPAM driver. But a fixed address must be in those subnets, and Docker asks for each of their families.
 """
 
