@@ -1,6 +1,8 @@
 """Has outdated routes in running containers changed, and reports those that remain."""
 
-from collections.abc import Awaitable, Callable, Iterator
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 
 import trio
 
@@ -17,10 +19,11 @@ from meshd.features.networks.retire import NAMED_MAX, UNROUTED
 from meshd.features.reroute.outdated import RouteChanges, recorded_routes, route_changes
 from meshd.model import EndpointId, Kind, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, PeriodicJob
+from meshd.system.agent.hooks import Hooks
 from meshd.system.http.route import RequestContext, Route
 
 OUTDATED = AlarmKind("container-routes", check="networks")
+RETRY_S = (0.5, 30.0)  # the delay doubles from the first value to the second
 
 Installer = Callable[[str, RouteChanges], Awaitable[bool]]
 """Changes the routes in the namespace with an ``Attachment.netns_path``, and returns whether it could."""
@@ -59,6 +62,7 @@ class RerouteFeature(Feature):
         self.cluster = cluster
         self._install = install
         self._doubtful: set[EndpointId] = set()  # the endpoints whose routes may be outdated
+        self._changed = trio.Event()
         self._lock = trio.Lock()
 
     def hooks(self) -> Iterator[Hooks]:
@@ -66,14 +70,34 @@ class RerouteFeature(Feature):
         cluster = self.cluster
 
         def network_changed(change: Change) -> None:
-            self._doubtful |= cluster.endpoints.at(change.key.id, cluster.me)
+            self._note(cluster.endpoints.at(change.key.id, cluster.me))
 
         yield Hooks(
-            index={Kind.ATTACHMENT: lambda change: self._doubtful.add(change.key.id)},
-            on_record=dict.fromkeys(networks.KINDS, network_changed),
-            jobs=[PeriodicJob(self._review)],
+            on_record={
+                Kind.ATTACHMENT: lambda change: self._note([change.key.id]),
+                **dict.fromkeys(networks.KINDS, network_changed),
+            },
+            tasks=[self._run],
             queries=[UNROUTED.make_handler(self._unrouted)],
         )
+
+    def _note(self, ids: Iterable[EndpointId]) -> None:
+        for id_ in ids:
+            if id_ in self._doubtful or route_changes(self.cluster, id_) is not None:
+                self._doubtful.add(id_)
+                self._changed.set()
+
+    async def _run(self) -> None:
+        """Review the routes after each change, and ever more rarely while some stay outdated."""
+        self._note(self.cluster.attachments)
+        retry_s = RETRY_S[0]
+        while True:
+            with trio.move_on_after(retry_s if self._doubtful else math.inf) as waiting:
+                await self._changed.wait()
+            retry_s = min(2 * retry_s, RETRY_S[1]) if waiting.cancelled_caught else RETRY_S[0]
+            self._changed = trio.Event()
+            with suppress(Unavailable):  # a full disk has its own alarm
+                await self._review()
 
     async def _review(self) -> None:
         """Let the installer change the routes, and update the alarm. Raises Unavailable (disk)."""
