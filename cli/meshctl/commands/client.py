@@ -167,10 +167,10 @@ def _qr_code(text: str) -> str:
 @click.argument("name", type=Name("clients"))
 @click.pass_obj
 def move(invocation: Invocation, network: str, name: str) -> None:
-    """Move a client out of a retired subnet, and print the lines to replace in its file.
+    """Move a client out of a retired subnet.
 
-    Run this on the client's host. The client is cut off until its file has those lines. It keeps its keys,
-    port and labels. If it need not move, the command only prints the lines.
+    Run this on the client's host. It prints the lines to replace in the client's file, and the client is cut
+    off until the file has them. It keeps its keys, port and labels. If it need not move, nothing is changed.
     """
     body = {"network": network, "name": name}
     _, settings = invocation.client.for_all_hosts().post("clients", "move", body=body)

@@ -148,7 +148,7 @@ def test_messages_and_records_have_the_documented_layout():
     assert raw_item(ENDPOINT) == [
         4, A, 1, 2, B, False, A, 9,
         [B, A, "c1", 7, [b"\x0a\x01\x00\x07"], b"\x02" * 6, "eth0", [], [], 0, [], [],
-         [], False, "", [], [], False, None, [], "", "", ""],
+         [], False, "", [], [], False, None, [], "", "", "", False],
     ]  # fmt: skip
     dead = Item(Kind.ATTACHMENT, A, Version(1, 1, B), None, True)
     assert raw_item(dead) == [34, A, 1, 1, B, True, bytes(16), 0, None]

@@ -165,6 +165,19 @@ async def test_an_ipv4_subnet_is_never_paired_with_a_retired_ipv6_subnet():
         await update_network(host, "blue", change([THIRD]))
 
 
+async def test_nothing_is_retired_while_a_running_container_lacks_a_route_to_the_new_subnet():
+    one, two = World(2).hosts
+    await blue(one, internal=True)
+    unrouted = await start(two, 1)
+    with pytest.raises(Conflict, match="lack a route there: c1") as caught:
+        await update_network(one, "blue", MOVE)
+    assert caught.value.hint.startswith("on host2, run `meshctl network reroute blue`")
+    await stop(two, unrouted)
+    assert homes(await start(two, 2)) == ["10.1"]
+    await update_network(one, "blue", MOVE)
+    assert homes(await start(two, 3)) == ["10.2"]
+
+
 async def test_a_member_with_an_earlier_release_stops_the_move():
     one, two = World(2).hosts
     await blue(one)
