@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 GUIDE = manual.page("docs/guides/hosts.md")
 ATTACH, DETACH = manual.steps(GUIDE)[0].line, manual.example(GUIDE, "detach shop_default")
-PSQL, NGINX = manual.example(GUIDE, "psql -h"), manual.example(GUIDE, "proxy_pass")
+PSQL, NGINX = manual.example(GUIDE, "psql -h db."), manual.example(GUIDE, "proxy_pass")
 NAS_UNIT, NAS_START = manual.example(GUIDE, "[Unit]"), manual.example(GUIDE, "enable --now nas")
 
 PACKAGES = ("postgresql", "nginx", "dnsmasq-base")
