@@ -441,7 +441,9 @@ def test_without_the_helper_the_printed_command_changes_dockers_settings(bare):
         engine.run("app", "green")
         engine.run("worker", "back")
         engine.run("told", "back", "--dns", "169.254.53.53")
-        command = alarm(bare, r"cannot resolve the cluster's names \(app, worker\).*: (meshctl .*)")[1]
+        forwards_internal = engine.version >= 26
+        repairable = "app, worker" if forwards_internal else "app"
+        command = alarm(bare, rf"cannot resolve the cluster's names \({repairable}\).*: (meshctl .*)")[1]
         assert ask(bare, "app", "db") == OUTSIDE
         host.run("sh", "-c", """mkdir -p /etc/docker; echo '{"debug": false}' >/etc/docker/daemon.json""")
         assert "systemctl restart docker" in host.run("sh", "-c", command).stdout
@@ -450,10 +452,15 @@ def test_without_the_helper_the_printed_command_changes_dockers_settings(bare):
         engine.stop()
         engine.start("--live-restore")
         engine.socket.chmod(0o666)
-        engine.well("restart", "-t", "0", "app", "worker")
+        engine.well("restart", "-t", "0", "app", "worker", "told")
         engine.run("other", "own")
         becomes(bare.db["green"], ask, bare, "app", "db")
-        becomes(bare.db["back"], ask, bare, "worker", "db")
+        if not forwards_internal:
+            alarm(bare, r"names \(told, worker\): .* connect the containers to a meshd network that is not")
+            for container in ("told", "worker"):
+                engine.well("network", "connect", "green", container)
+        for container in ("told", "worker"):
+            becomes(bare.db["back"], ask, bare, container, "only-back")
         assert ask(bare, "other", "example.org") == OUTSIDE
         all_is_well(bare)
     finally:

@@ -557,11 +557,20 @@ class DnsProxies:
             self.resolver, container.forwarders, ips, internal=client.internal
         )
 
+    def _is_internal_on_old_docker(self, container: _Container) -> bool:
+        """Return whether a container is only on internal networks, and Docker lists no forwarders for it."""
+        client = self.resolver.directory.container(container.endpoints)
+        return client is not None and client.internal and container.forwarders is None
+
     def _update_dns_alarm(self) -> None:
         endpoints = self.cluster.endpoints
         failing = [
             dnswarning.FailingContainer(
-                min(names), each.proxy is not None, each.error if self.link else "", each.bypass
+                min(names),
+                each.proxy is not None,
+                each.error if self.link else "",
+                each.bypass,
+                self._is_internal_on_old_docker(each),
             )
             for each in self._containers.values()
             if each.failures > 1

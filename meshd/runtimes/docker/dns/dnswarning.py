@@ -27,6 +27,7 @@ class FailingContainer(NamedTuple):
     has_proxy: bool
     error: str  # why the helper unit could not set up a proxy; "" if the unit is not running
     bypass: str = ""  # the name server in the container's resolv.conf, if meshd does not get its queries
+    is_internal_on_old_docker: bool = False  # whether Docker may forward none of its queries, even with --dns
 
 
 def bypassing_name_server(resolver: Resolver, name_servers: Sequence[str]) -> str:
@@ -61,7 +62,9 @@ def dns_failure_alarm(failing: Sequence[FailingContainer]) -> Alarm | None:
     """Return the alarm for these containers, or None if there are none."""
     # The groups need different remedies, so the alarm names one group at a time.
     bypassing = [each for each in failing if each.bypass]
-    group = sorted([each for each in failing if not each.has_proxy] or bypassing or failing)
+    without_proxy = [each for each in failing if not each.has_proxy]
+    forwardable = [each for each in without_proxy if not each.is_internal_on_old_docker]
+    group = sorted(forwardable or without_proxy or bypassing or failing)
     if not group:
         return None
     names = text_first([each.name for each in group], SHOWN_MAX)
@@ -80,9 +83,17 @@ def dns_failure_alarm(failing: Sequence[FailingContainer]) -> Alarm | None:
             remedy=shell.quote_command("meshctl", "trace", first.name, f"{first.name}.{DOMAIN}"),
         )
     cause = f"failed: {first.error}" if first.error else "is not running"
+    restore_unit = "under systemd, reinstall meshd's units and restart meshd-docker-names.socket"
+    if first.is_internal_on_old_docker:
+        return ALARM(
+            f"{symptom}: they are only on internal networks, where Docker before version 26 may forward no "
+            f"queries, and the unit meshd-docker-names {cause}",
+            f"{restore_unit}; otherwise upgrade to Docker 26 or later, or also connect the containers to a "
+            "meshd network that is not internal",
+        )
     return ALARM(
         f"{symptom}: Docker does not forward their queries to meshd, and the unit meshd-docker-names {cause}",
-        "under systemd, reinstall meshd's units and restart meshd-docker-names.socket; otherwise recreate "
-        f"the containers with --dns {NAME_SERVERS[0]}, or change Docker's settings",
+        f"{restore_unit}; otherwise recreate the containers with --dns {NAME_SERVERS[0]}, or change Docker's "
+        "settings",
         remedy="meshctl docker dns",
     )

@@ -87,6 +87,7 @@ class NetworkAttachment(msgspec.Struct, frozen=True):
     NetworkID: str = ""
     IPAddress: str = ""
     GlobalIPv6Address: str = ""
+    Gateway: str = ""
     Links: list[str] | None = None  # from --link, as "NAME:ALIAS"
 
 

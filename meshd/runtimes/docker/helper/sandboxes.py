@@ -42,6 +42,7 @@ class ContainerDnsInfo(msgspec.Struct, frozen=True):
     resolvers: list[str] = []  # from --dns
     resolv_conf: str = ""  # the path of the container's /etc/resolv.conf on the host
     search: list[str] = []  # from that file, or else from --dns-search
+    has_gateway: bool = True  # whether one of its networks gives it an IPv4 gateway
 
 
 class ContainerNameIndex:
@@ -136,6 +137,7 @@ async def _inspect_container(path: str, container: str) -> ContainerDnsInfo | No
         found.HostConfig.Dns or [],
         found.ResolvConfPath,
         [each.strip(".").lower() for each in domains or ()],
+        any(each.Gateway for each in joined.values()),
     )
 
 
@@ -158,7 +160,8 @@ async def read_upstream_resolvers(path: str, container: str) -> list[str] | None
     text = read_resolv_conf(found) or await fetch_resolv_conf(path, container)
     if listed := _FORWARDERS.search(text):
         return listed[1].decode(errors="replace").split()
-    return found.resolvers or None
+    # Some builds before version 26, such as Debian 12's, forward nothing for a container without a gateway.
+    return found.resolvers if found.resolvers and found.has_gateway else None
 
 
 def name_servers(resolv_conf: bytes) -> list[str]:

@@ -33,23 +33,32 @@ def test_a_name_is_known_on_its_network_until_its_last_container_has_left():
 
 
 @pytest.mark.parametrize(
-    ("resolv_conf", "flag", "found"),
+    ("resolv_conf", "flag", "gateway", "found"),
     [
-        (b"nameserver 127.0.0.11\n# ExtServers: [host(192.0.2.1) ::1]\n", None, ["host(192.0.2.1)", "::1"]),
-        (b"nameserver 127.0.0.11\n", [SITE], [SITE]),
-        (b"nameserver 127.0.0.11\n", None, None),
+        (
+            b"nameserver 127.0.0.11\n# ExtServers: [host(192.0.2.1) ::1]\n",
+            None,
+            "",
+            ["host(192.0.2.1)", "::1"],
+        ),
+        (b"nameserver 127.0.0.11\n", [SITE], "10.1.0.1", [SITE]),
+        (b"nameserver 127.0.0.11\n", [MESHD], "", None),
+        (b"nameserver 127.0.0.11\n", None, "10.1.0.1", None),
     ],
 )
 async def test_forwarders_come_from_dockers_comment_or_else_from_the_flag(
-    monkeypatch, resolv_conf, flag, found
+    monkeypatch, resolv_conf, flag, gateway, found
 ):
     archive, member = io.BytesIO(), tarfile.TarInfo("resolv.conf")
     member.size = len(resolv_conf)
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.addfile(member, io.BytesIO(resolv_conf))
 
+    networks = {"blue": {"EndpointID": "e1", "Gateway": gateway}}
+    container = json.dumps({"HostConfig": {"Dns": flag}, "NetworkSettings": {"Networks": networks}})
+
     async def fetch(_path, what):
-        return archive.getvalue() if "/archive" in what else json.dumps({"HostConfig": {"Dns": flag}})
+        return archive.getvalue() if "/archive" in what else container
 
     monkeypatch.setattr(engine, "get_bytes", fetch)
     assert await sandboxes.read_upstream_resolvers("socket", "c1") == found
@@ -117,3 +126,11 @@ def test_the_alarm_names_a_few_containers_and_the_remedy_for_them():
     assert "(c0, c1, c2, c3, c4 and 2 more)" in found.summary
     assert found.summary.endswith("failed: no way in")
     assert found.remedy == "meshctl docker dns"
+
+
+def test_dockers_settings_are_no_remedy_for_an_internal_container_on_an_old_docker():
+    worker = FailingContainer("worker", False, "", is_internal_on_old_docker=True)
+    assert "(app)" in dnswarning.dns_failure_alarm([worker, FailingContainer("app", False, "")]).summary
+    found = dnswarning.dns_failure_alarm([worker])
+    assert "(worker): they are only on internal networks" in found.summary
+    assert not found.remedy
