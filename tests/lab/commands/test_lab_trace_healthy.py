@@ -180,6 +180,32 @@ def test_working_path_has_no_fault(networks, name, source_kind, target_kind, pla
     assert not wrong, "\n".join(wrong)
 
 
+@contextmanager
+def isolated(network, source):
+    source.host.json("policy", "isolate", network.name, "--select", source.name)
+    (isolation,) = source.host.json("policy", "ls", "--network", network.name)
+    try:
+        yield
+    finally:
+        source.host.json("policy", "rm", isolation["id"])
+
+
+def dropping_invalid_packets(_network, source):
+    drop = "type filter hook forward priority 0; ct state invalid drop;"
+    return table(source.host.ns, f"table inet other {{ chain c {{ {drop} }}; }}")
+
+
+@long
+@pytest.mark.parametrize("stateful_filter", [isolated, dropping_invalid_packets])
+def test_stateful_filter_on_the_sources_host_is_not_blamed_from_the_targets_host(networks, stateful_filter):
+    network = networks["green"]
+    source, target = network.working_path("container", "container", "other_host")
+    with stateful_filter(network, source):
+        for options in ((), WITH_PORT, WITH_PORT):
+            done = trace(source, target, target.host, *options)
+            assert not misjudged(done, expected_verdict(source, target.host))
+
+
 @long
 @pytest.mark.parametrize("target_kind", ["container", "service"])
 @pytest.mark.parametrize("source_kind", SOURCES)

@@ -16,6 +16,7 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from meshd.features.diagnose.checks import ownrules
 from meshd.features.diagnose.facts import End, PathEvidence, Route, Seen, Survey
 from meshd.features.diagnose.faults import FaultLocation, PassedCheck
 
@@ -327,7 +328,13 @@ class Way:
     # --- bridges and tunnels --------------------------------------------------------------------------------
     def bridge_leg(self, end: End) -> LegEvidence:
         """Return the leg across the bridge on ``end``'s host."""
-        seen = self.path.seen(end, f"{self.direction}_bare")
+        path = self.path
+        seen = path.seen(end, f"{self.direction}_bare")
+        # The target's host probes in the source's place, so the source's host gets answers to packets that it
+        # has never seen. A stateful filter is right to drop those.
+        is_unsolicited = path.remote and path.passive and self.direction == "back" and end is path.source
+        if is_unsolicited and ownrules.is_stateful_drop(seen):
+            seen = UNSEEN
         leg = self.host_leg(end, PathSegmentKind.BRIDGE, BRIDGE if self.on_link else NO_HOOKS, seen)
         # br_netfilter shows bridged packets to the IP firewall, and a service backend's traffic is routed.
         unrouted = leg.lost and "arrives" in seen.stages and "routed" not in seen.stages

@@ -7,10 +7,11 @@ import re
 from typing import NamedTuple
 
 from meshd.core.plan.names import MARK
-from meshd.features.diagnose.facts import Rule
+from meshd.features.diagnose.facts import Rule, Seen
 
 OWN_TABLE = re.compile(rf"{MARK}([-_]\w+)*")
 POLICY_TABLE = "policy"  # ends the names of the tables that enforce a network policy
+_CONNECTION_STATE = re.compile(r"\bct state\b|\bconntrack\b")  # nft's own match, or that of iptables
 
 
 class DropReason(NamedTuple):
@@ -119,6 +120,11 @@ def is_meshd_rule(rule: Rule | None) -> bool:
 def is_policy_rule(rule: Rule | None) -> bool:
     """Return whether a rule enforces a network policy."""
     return rule is not None and is_meshd_rule(rule) and rule.table.endswith(POLICY_TABLE)
+
+
+def is_stateful_drop(seen: Seen) -> bool:
+    """Return whether a rule dropped packets that it might have accepted as part of a known connection."""
+    return is_policy_rule(seen.dropped_by) or bool(_CONNECTION_STATE.search(seen.dropped))
 
 
 def is_routine_drop(rule: Rule, expression: str) -> bool:

@@ -624,6 +624,20 @@ def test_an_applications_packets_that_stop_on_a_host_are_a_fault(flow, words):
 
 
 @pytest.mark.parametrize(
+    ("dropped", "table", "remote", "ok"),
+    [
+        ("drop", "meshd_policy", True, True),
+        ("ct state invalid drop", "other", True, True),
+        ("ip saddr 10.1.0.3 drop", "other", True, False),
+        ("ct state invalid drop", "other", False, False),
+    ],
+)
+def test_a_stateful_filter_may_drop_the_answers_to_probes_from_the_targets_host(dropped, table, remote, ok):
+    answers = Seen(frozenset({"port_in"}), dropped, dropped_by=Rule("bridge", table, "forward", 1))
+    assert judge(broken(seen(HERE, back_bare=answers), reply=None, passive=True, remote=remote)).ok == ok
+
+
+@pytest.mark.parametrize(
     ("device", "source", "ok"),
     [("mox1", "10.1.0.9", True), ("eth0", "10.1.0.9", False), ("mox1", DB.ip, False)],
 )
