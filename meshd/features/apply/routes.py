@@ -87,7 +87,7 @@ async def _apply_file(
         warnings = [*run.warnings, *run.ownership.warnings]
         if not body.dry_run:
             last = await _execute_with_retry(start, run, body)
-            warnings += dict.fromkeys(last.warnings)
+            warnings = [*dict.fromkeys((*warnings, *last.warnings))]  # a step may repeat those of the plan
             if last.rollout.unconfirmed():  # the error takes the place of the list of changes
                 warnings += map(_describe_change, run.differences())
             warnings = last.rollout.finish("the file is applied", warnings)

@@ -28,7 +28,7 @@ from meshd.features.apply.output import FALSE, TomlWriter
 from meshd.features.apply.ownership import ObjectKey
 from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
 from meshd.features.apply.tables import SourceFile, TomlTable
-from meshd.features.networks import adopted, cleartext, moves, networks, removal
+from meshd.features.networks import adopted, cleartext, moves, networks, obstacles, removal, retire
 from meshd.features.networks.defaults import creation_warnings
 from meshd.features.networks.ensure import create_under_lock
 from meshd.features.networks.grant_requests import GrantRequests
@@ -65,6 +65,7 @@ class NetworkTarget:
     new: bool = False
     restore: bool = False  # an adopted network gets its name back; ``network`` already has that name
     updates: Sequence[NetworkUpdate] = ()
+    moved: Network | None = None  # as it will be after ``updates``, if they retire a subnet
     remove: bool = False  # removing a network also removes its contents
 
     def remaining_endpoints(self) -> list[Endpoint]:
@@ -181,6 +182,11 @@ class NetworkSection(Section):
             elif any(update.encrypted for update in target.updates):
                 with source.at("network", name, "encrypted"):
                     await self._encrypter.check(target.id)
+            if target.moved:
+                with source.at("network", name, "subnets"):
+                    warnings = await obstacles.check_obstacles(self._cluster, target.id, target.moved)
+                warnings += retire.warnings_about_access(self._cluster, target.id, target.moved)
+                self._run.warnings += warnings
 
     def steps(self) -> Steps:
         return {ApplyStage.REMOVE: self._remove, ApplyStage.WRITE: self._write}
@@ -360,6 +366,8 @@ def _reserve_added_subnets(cluster: Cluster, target: NetworkTarget, claims: Netw
         if each.add_subnets or each.retire_subnets:
             before = claims[id_]
             after = plan_subnet_update(cluster, id_, before, claims, each)
+            if each.retire_subnets:
+                target.moved = after
             in_use = tuple(dict.fromkeys((*before.subnets, *active_subnets(after))))
             claims[id_] = msgspec.structs.replace(after, subnets=in_use)
 

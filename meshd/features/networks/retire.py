@@ -6,6 +6,7 @@ from ipaddress import ip_network
 import msgspec
 
 from meshd import shell
+from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.addresses.layout import AddressLayout, Prefix
 from meshd.core.state.capabilities import describe_member
 from meshd.core.state.networks import routed
@@ -136,14 +137,19 @@ async def check_containers_have_routes(cluster: Cluster, id_: NetworkId, after: 
 
 def warnings_about_users(tables: Tables, id_: NetworkId) -> Iterator[str]:
     """Describe the services, clients and policy rules that do not follow the containers that move."""
-    network = tables.networks[id_]
-    remaining = moves.remaining(tables, id_)
-    if services := [each.action for each in remaining if each.kind == "service"]:
+    if services := [each.action for each in moves.remaining(tables, id_) if each.kind == "service"]:
         yield f"move the services now, before their callers restart: {text_first(services, NAMED_MAX)}"
-    if clients := [each.name for each in remaining if each.kind == "client"]:
+    yield from warnings_about_access(tables, id_, tables.networks[id_])
+
+
+def warnings_about_access(tables: Tables, id_: NetworkId, network: Network) -> Iterator[str]:
+    """Describe the clients, routers and rules that a move affects. ``network`` may be a planned state."""
+    endpoints = (tables.endpoints[each] for each in tables.endpoints.on(id_))
+    clients = (each for each in endpoints if kind_of(each) is EndpointKind.CLIENT)
+    if behind := sorted(each.name for each in clients if any(is_retired(network, ip) for ip in each.ips)):
         yield (
             f"WireGuard clients cannot reach the new subnet until you move them: "
-            f"{text_first(clients, NAMED_MAX)}"
+            f"{text_first(behind, NAMED_MAX)}"
         )
     if routed.routed_address_lengths(network.options):
         yield f"network {network.name} is routed, so your routers need a route to its new subnet"

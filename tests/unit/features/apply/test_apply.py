@@ -277,6 +277,15 @@ async def test_a_file_that_replaces_a_subnet_moves_the_network(site):
     assert "has retired the subnet 10.1.0.0/24" in (await error(site, before))["what"]
 
 
+async def test_a_dry_run_has_the_warnings_of_a_move_and_the_move_has_them_once(site):
+    rule = "allow = {from='10.1.0.7', to='web'}"
+    await site.apply(BLUE + rule)
+    moved = BLUE.replace("10.1.", "10.9.") + rule
+    for dry_run in (True, False):
+        warnings = (await site.apply(moved, dry_run=dry_run))["warnings"]
+        assert sum(each.startswith("policy rules name 10.1.0.7/32") for each in warnings) == 1
+
+
 async def test_a_file_retires_an_omitted_subnet_only_if_it_is_the_first(site):
     await site.apply("[network.blue]\nsubnets = ['10.1.0.0/24', '10.2.0.0/24']")
     assert not changes(await site.apply("[network.blue]\nsubnets = '10.1.0.0/24'"))

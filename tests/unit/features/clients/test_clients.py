@@ -403,6 +403,12 @@ async def retire(host):
     await update_network(host, host.asks, "blue", wanted)
 
 
+async def test_a_dry_run_names_the_clients_that_a_move_cuts_off(site):
+    await site.add()
+    planned = await site.apply("[network.blue]\nsubnets = '10.2.0.0/24'", extra="keep", dry_run=True)
+    assert "WireGuard clients cannot reach the new subnet until you move them: laptop" in planned.warnings
+
+
 async def test_a_client_keeps_its_retired_address_until_it_is_moved(site):
     before = await site.add(labels={"team": "ops"})
     await retire(site.one)

@@ -6,6 +6,7 @@ from meshd.errors import Conflict
 from meshd.features.networks.removal import remove_network
 from meshd.features.networks.update import NetworkUpdate, update_network
 from tests.support.api_site import Site
+from tests.support.policy_site import PolicySite, file
 from tests.support.world import World
 from tests.unit.runtimes.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
 
@@ -64,6 +65,17 @@ async def test_dockers_own_ipam_on_another_host_blocks_the_move():
     with pytest.raises(Conflict, match="uses Docker's own IPAM"):
         await move(one)
     assert [each.cidr for each in one.networks[item.id].subnets] == [OLD]
+
+
+@pytest.mark.parametrize("dry_run", [True, False])
+async def test_dockers_own_ipam_blocks_a_file_before_any_of_its_changes(dry_run):
+    cluster = PolicySite()
+    one, two = cluster.world.hosts
+    await blue(one)
+    assert await Engine(two).create(options=NAME, pool=OLD, gateway="10.1.0.1") == {}
+    text = f"[network.blue]\nsubnets = '{NEW}'\nisolate = {{}}"
+    error = await cluster.refused("POST", "apply", file(text, dry_run=dry_run))
+    assert error["what"].endswith("own IPAM, which cannot move to another subnet; nothing was changed")
 
 
 async def test_dockers_own_ipam_on_a_host_that_was_away_is_refused_with_advice():
