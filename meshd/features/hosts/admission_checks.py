@@ -1,10 +1,10 @@
-"""Explains why the cluster does not admit this host, or why an expulsion removed one of its networks.
+"""Explains why the cluster does not admit this host, or why an expulsion removed a network or a subnet.
 
 Also reads the new token when `meshctl join` is run again on a host that was already set up.
 """
 
 import os
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -14,12 +14,14 @@ from meshd import seed, shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.state.internet import is_public
+from meshd.core.state.networks.retired import all_subnets
 from meshd.core.wire import keys
 from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.errors import ConfigError
 from meshd.features.hosts.duplicate_id import identity_reset_commands
 from meshd.features.hosts.joincheck import NAT_REFUSED
-from meshd.model import Address, text_first, text_id
+from meshd.features.networks.moves import how_to_move
+from meshd.model import Address, Endpoint, Network, text_first, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.storage import files, founding
 
@@ -183,6 +185,37 @@ def check_stranded_networks(cluster: Cluster) -> None:
             remedy=shell.meshctl("detach", network, "--endpoint", first),
         )
     )
+
+
+def check_stranded_addresses(cluster: Cluster) -> None:
+    """Raise or clear the alarm about local endpoints whose subnet was removed by an expulsion.
+
+    Call only while this host is in sync.
+    """
+    ids = cluster.endpoints.of(cluster.me) if cluster.node.authority.rolls else ()
+    local = sorted((cluster.endpoints[id_] for id_ in ids), key=lambda each: each.name)
+    networks = cluster.networks
+    lost = [each for each in local if each.network in networks and _is_outside(each, networks[each.network])]
+    if not lost:
+        cluster.alarms.clear(STRANDED, "subnet")
+        return
+    first = lost[0]
+    host_access = networks[first.network].host_access
+    _, action = how_to_move(first, cluster.network_name(first.network), host_access=host_access)
+    cluster.alarms.report(
+        STRANDED(
+            f"{text_first([each.name for each in lost], PEERS_NAMED_MAX)}: the subnet was withdrawn, because "
+            "the host that added it was expelled or is not admitted",
+            f"give each endpoint a new address, starting with {first.name}: {action}",
+            subject="subnet",
+        )
+    )
+
+
+def _is_outside(endpoint: Endpoint, network: Network) -> bool:
+    """Return whether an endpoint has an address that is in none of the network's subnets."""
+    prefixes = [ip_network(each.cidr) for each in all_subnets(network)]
+    return any(all(ip_address(ip) not in prefix for prefix in prefixes) for ip in endpoint.ips)
 
 
 def read_rejoin_token(keyring: Path) -> RejoinToken | None:

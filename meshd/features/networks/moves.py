@@ -91,7 +91,7 @@ def remaining(tables: Tables, id_: NetworkId) -> list[RemainingShape]:
             kind, action = "service", shell.meshctl("service", "move", f"{shown}/{body.name}")
             host = ""
         elif isinstance(body, Endpoint):
-            kind, action = _how_to_move(body, shown, host_access=network.host_access)
+            kind, action = how_to_move(body, shown, host_access=network.host_access)
             host = tables.host_name(body.host)
         else:
             continue
@@ -101,7 +101,7 @@ def remaining(tables: Tables, id_: NetworkId) -> list[RemainingShape]:
     return sorted(found, key=lambda each: (order.index(each.kind), each.host, each.name))
 
 
-def _how_to_move(endpoint: Endpoint, network: str, *, host_access: bool) -> tuple[str, str]:
+def how_to_move(endpoint: Endpoint, network: str, *, host_access: bool) -> tuple[str, str]:
     """Return an endpoint's kind, and the command or the words that tell how to move it."""
     attach = shell.meshctl("attach", network, "--host", *(["--clients"] if endpoint.admits_clients else []))
     match kind_of(endpoint):

@@ -115,6 +115,28 @@ def test_nothing_stands_that_an_expelled_host_did_through_a_member_that_missed_i
     together(*lab.hosts)
 
 
+@pytest.mark.remedy("withdrawn-networks")
+def test_an_endpoint_in_a_withdrawn_subnet_is_reported_until_it_is_attached_again(lab: Lab) -> None:
+    first, thief, unaware, fourth = lab.hosts
+    unaware.json("network", "create", "blue", "--subnet", "10.50.0.0/24")
+    web = container(first, "blue")
+    together(*lab.hosts)
+    plug(first, False)
+    wait_failed(thief, "host1")
+    first.json("expel", "host2")
+    thief.json("network", "update", "blue", "--add-subnet", "10.99.0.0/24", "--retire-subnet", "10.50.0.0/24")
+    db = container(unaware, "blue", "db")
+    assert db.endpoint["ips"][0].startswith("10.99.0.")
+
+    plug(first, True)
+    assert says(unaware, "db: the subnet was withdrawn").endswith("detach and attach it")
+    unaware.json("detach", "blue", "--endpoint", "db")
+    endpoint = unaware.json("attach", "blue", "--netns", f"/run/netns/{db.ns}", "--name", "db")
+    wait_for("the alarm ends", MEET_S, lambda: "withdrawn" not in str(unaware.status()["health"]))
+    together(first, unaware, fourth)
+    no_ping_is_lost([(web, Attached(unaware, db.ns, endpoint))])
+
+
 @pytest.mark.remedy("operators", "invitation")
 def test_hosts_get_back_in_after_the_key_and_the_operator_have_changed(lab: Lab) -> None:
     first, emptied, off, thief = lab.hosts
