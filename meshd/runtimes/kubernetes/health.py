@@ -1,5 +1,6 @@
 """Reports the state of NetworkPolicy enforcement: to the API, as alarms, and to `meshctl doctor`."""
 
+import socket
 import time
 from collections.abc import Iterator
 
@@ -9,6 +10,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan.recovered import is_recovered
 from meshd.core.state import labels as limits
+from meshd.core.state.kubeservices import IPVS_DEVICE
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.model import text_first
 from meshd.runtimes.kubernetes import labels
@@ -95,11 +97,19 @@ def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
             stale = STALE(summary, "restore this node's access to the API server")
     cluster.alarms.update(STALE, stale)
     faults = {alarm.subject: alarm for alarm in _rule_fault_alarms(cluster, enforcer)}
-    for subject in ("kernel", "module", "policies", "unknown", "nameless", "labels"):
+    for subject in ("kernel", "module", "ipvs", "policies", "unknown", "nameless", "labels"):
         if subject in faults:
             cluster.alarms.report(faults[subject])
         else:
             cluster.alarms.clear(FAULTY, subject)
+
+
+def _has_ipvs_device() -> bool:
+    try:
+        socket.if_nametoindex(IPVS_DEVICE)
+    except OSError:
+        return False
+    return True
 
 
 def _rule_fault_alarms(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alarm]:
@@ -111,6 +121,12 @@ def _rule_fault_alarms(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alar
     if enforcer.tables.isolated and not cluster.bridge_netfilter:
         yield FAULTY(
             f"{NO_BRIDGE_NETFILTER}, so isolated pods are cut off", remedy=LOAD_MODULE, subject="module"
+        )
+    if enforcer.tables.isolated and _has_ipvs_device():
+        yield FAULTY(
+            "kube-proxy's ipvs mode lets calls through Services bypass NetworkPolicy",
+            "set its mode to nftables or iptables, and then reboot this node or run kube-proxy --cleanup",
+            subject="ipvs",
         )
     if odd := [f"{key} {each.problem}" for key, each in sorted(pods.rules.policies.items()) if each.problem]:
         hint = "correct or simplify the policy; if it uses a newer Kubernetes feature, upgrade meshd"

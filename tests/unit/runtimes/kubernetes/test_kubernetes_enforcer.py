@@ -234,6 +234,19 @@ async def test_a_container_that_is_no_known_pod_raises_an_alarm(node):
     assert "which pods they are: sandbox;" in node.cluster.alarms[f"{health.FAULTY.code} nameless"]
 
 
+async def test_kube_proxys_ipvs_mode_raises_an_alarm_while_a_pod_is_isolated(node, monkeypatch):
+    def is_reported():
+        health.update_alarms(node.cluster, node.enforcer)
+        return node.cluster.alarms.is_active(health.FAULTY, "ipvs")
+
+    monkeypatch.setattr(health, "IPVS_DEVICE", "lo")
+    assert not is_reported()
+    await node.add()
+    assert is_reported()
+    monkeypatch.setattr(health, "IPVS_DEVICE", "no-such-device")
+    assert not is_reported()
+
+
 async def test_a_service_selects_a_pod_by_its_labels_until_enforcement_ends(node):
     async def backends():
         return [each["endpoint"] for each in (await node.ok("GET", "services/front"))["backends"]]
