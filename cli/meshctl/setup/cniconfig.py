@@ -74,12 +74,17 @@ def write(directory: Path, network: str, api_socket: str) -> Path:
                 files.replace_atomically(backup, existing, 0o644)
                 note(f"the previous configuration is saved as {backup}")
             files.replace_atomically(path, json.dumps(wanted, indent=2).encode() + b"\n", 0o644)
-        first = min(each for each in directory.iterdir() if each.suffix in CONFIG_SUFFIXES)
+        first, *later = sorted(each for each in directory.iterdir() if each.suffix in CONFIG_SUFFIXES)
     except OSError as error:
         what = f"{path} cannot be written: {os_error_text(error)}; only the plugin was installed"
         raise Failed(what, "run as root, or choose another folder with --conf-dir") from None
     if first != path:
         warn(f"containerd and CRI-O use only the first file in {directory}, which is {first.name}: remove it")
+    elif later and existing is None:
+        warn(
+            f"containerd and CRI-O use only the first file in {directory}, so their new containers now join "
+            f"{network} instead of using {later[0].name}; to undo that, delete {path}"
+        )
     return path
 
 

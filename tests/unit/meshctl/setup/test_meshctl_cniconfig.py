@@ -85,6 +85,13 @@ def test_it_warns_of_a_file_that_the_runtime_would_prefer(install, networks, con
     assert "which is 10-flannel.conflist" in install("blue").stderr
 
 
+def test_it_warns_once_of_a_file_that_the_runtime_stops_using(install, networks, config):
+    config.parent.mkdir()
+    config.with_name("20-bridge.conflist").touch()
+    assert "now join blue instead of using 20-bridge.conflist" in install("blue").stderr
+    assert "20-bridge.conflist" not in install("blue").stderr
+
+
 def test_it_warns_a_kubernetes_node_of_an_ordinary_network(install, networks, monkeypatch):
     monkeypatch.setattr("shutil.which", lambda name: name == "kubelet")
     assert "without --kubernetes" in install("blue").stderr
