@@ -20,11 +20,16 @@ def _ready_backends_cell(service: Record) -> str:
     return f"{sum(backend['state'] == 'ready' for backend in backends)}/{len(backends)}"
 
 
+def _ips(service: Record) -> list[str]:
+    former = service.get("former_ips", ())
+    return [f"{each} (old)" if each in former else each for each in service.get("ips", ())]
+
+
 SERVICES = ListTable(
     Column("NAME", "name", cut=True),
     Column("ID", "id", wide=True),
     Column("NETWORK", "network"),
-    Column("IPS", "ips"),
+    Column("IPS", _ips),
     Column("PORTS", "ports"),
     Column("PUBLISHED", "published"),
     Column("READY", _ready_backends_cell),
@@ -216,7 +221,8 @@ def _print_service(invocation: Invocation, found: Record) -> None:
 
 
 def _inspect_lines(found: Record) -> list[str]:
-    shown = {**found, "created": format_timestamp(found["created"])}
+    shown = {**found, "created": format_timestamp(found["created"]), "ips": _ips(found)}
+    shown.pop("former_ips", None)
     backends = shown.pop("backends")
     holders = shown.pop("lan_holders", [])
     for key in ("warnings", "lan_addresses"):

@@ -54,12 +54,14 @@ class ServiceShape(msgspec.Struct, frozen=True):
 
     If a container's label created the service, `label` is the label that was last applied. `follows_label` is
     true unless the service was changed by hand since. `project` is that container's Compose project.
+    `former_ips` are those of `ips` that the service had before it moved, and that end with their subnet.
     """
 
     name: str
     id: str
     network: str
     ips: list[str]
+    former_ips: list[str]
     ports: list[str]
     published: list[str]
     selector: list[str]
@@ -115,6 +117,7 @@ def describe_service(
         id=text_id(id_),
         network=tables.networks[service.network].name,
         ips=[*map(text_ip, service.ips)],
+        former_ips=[text_ip(ip) for ip in service.ips if ip in service.former_ips],
         ports=[*service.ports],
         published=[*service.published],
         selector=[*service.selector],

@@ -18,6 +18,7 @@ from meshd.features.networks.removal import keep_if_in_use
 from meshd.features.networks.update import NetworkUpdate
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
+from meshd.features.services.routes import describe_service
 from meshd.model import Item, Kind, Rank, Removed, Rule, Version, text_ip
 from tests.support.cluster import BOOT
 from tests.support.operations import ensure_network, update_network
@@ -274,11 +275,13 @@ async def test_a_moved_service_answers_at_its_old_address_until_that_subnet_is_v
     await stop(host, early)
     new_ip, kept_ip = ctx.service_table[id_].ips
     assert (text_ip(new_ip)[:4], kept_ip) == ("10.2", old_ip)
+    assert describe_service(host, ctx.service_table, id_).former_ips == [text_ip(old_ip)]
     policy = host.features.policy.policies.of
     assert policy(item.id).services["web"].ips == (new_ip, old_ip)
     assert not (await manage.move(ctx, "web")).changed
     await stop(host, caller)
     assert ctx.service_table[id_].ips == policy(item.id).services["web"].ips == (new_ip,)
+    assert describe_service(host, ctx.service_table, id_).former_ips == []
 
     await update_network(host, "blue", change([OLD], [NEW]))
     with pytest.raises((Conflict, Unavailable), match="service"):
