@@ -70,10 +70,11 @@ def test_clusters_merge_through_an_export(lab, tmp_path):
 
     def apply(text):
         (tmp_path / "old.toml").write_text(text)
-        return one.meshctl("apply", "-f", str(tmp_path / "old.toml"))
+        return one.meshctl("apply", "-f", str(tmp_path / "old.toml"), "--keep-extra")
 
     move("init")
     one.json("network", "create", "shop", "--subnet", "10.50.0.0/20")
+    one.json("service", "create", "shop", "front", "--port", "80")
     two.json("network", "create", "shop", "--subnet", "10.50.0.0/21")
     two.json("service", "create", "shop", "sql", "--port", "5432", "--select", "app=db")
     two.json("policy", "isolate", "shop", "--select", "app=db")
@@ -89,6 +90,7 @@ def test_clusters_merge_through_an_export(lab, tmp_path):
     assert done.returncode == 0, done.stderr
     assert "+ service store/sql" in done.stdout
     assert "+ isolation store" in done.stdout
+    assert {each["name"] for each in one.get("services")} == {"front", "sql"}
 
     web, cache = attach(lab, one, "store", "web"), attach(lab, two, "store", "cache")
     wait_for("web reaches cache", SETTLE_S, lambda: ping(web.ns, cache.v4).received > 0)
