@@ -164,11 +164,16 @@ def _rejoin_alarm(summary: str) -> Alarm:
     return REFUSED(summary, REJOIN, remedy=JOIN)
 
 
-def check_stranded_networks(cluster: Cluster) -> None:
-    """Raise or clear the alarm about local endpoints whose network was removed by an expulsion.
+def check_stranded_endpoints(cluster: Cluster) -> None:
+    """Raise or clear the alarms about local endpoints whose network or subnet was removed by an expulsion.
 
     Call only while this host is in sync.
     """
+    _check_withdrawn_networks(cluster)
+    _check_withdrawn_subnets(cluster)
+
+
+def _check_withdrawn_networks(cluster: Cluster) -> None:
     networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
     gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
     endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
@@ -187,11 +192,7 @@ def check_stranded_networks(cluster: Cluster) -> None:
     )
 
 
-def check_stranded_addresses(cluster: Cluster) -> None:
-    """Raise or clear the alarm about local endpoints whose subnet was removed by an expulsion.
-
-    Call only while this host is in sync.
-    """
+def _check_withdrawn_subnets(cluster: Cluster) -> None:
     ids = cluster.endpoints.of(cluster.me) if cluster.node.authority.rolls else ()
     local = sorted((cluster.endpoints[id_] for id_ in ids), key=lambda each: each.name)
     networks = cluster.networks
