@@ -120,9 +120,10 @@ def test_policy_and_services_survive_the_advised_recreation(operator):
     containers = [operator.attach(one, "web"), operator.attach(two, "db"), operator.attach(one, "cache")]
     wait_for("host1 knows db", 60, lambda: len(one.get("endpoints")) == 3)
     run(one, CONTENTS)
-    before = run(one, "meshctl export")
+    export = "meshctl export | grep -v '^# meshctl export'"  # without the digest
+    before = run(one, export)
     web, db, cache = recreate(containers, trace(one, "web", "239.1.2.3")["remedy"])
-    assert run(one, "meshctl export") == before.replace("mtu =", "broadcast = true\nmtu =")
+    assert run(one, export) == before.replace("mtu =", "broadcast = true\nmtu =")
     flows(web, db)
     with promise("an isolated endpoint gets only what a rule allows"):
         assert not ping(cache.ns, db.v4).received
