@@ -30,7 +30,8 @@ collect_ignore = [] if REAL or SOAK else ["real"]  # all of its tests are long
 FOLDER_MARKS = {"kernel": ["kernel"], "lab": ["lab", "namespaces"], "real": ["real", "namespaces", "long"]}
 """Many kernel tests need no privileges. The others are skipped by the fixtures that create their namespaces."""
 DOCKER_FILES = re.compile(
-    r"test_real_(docker.*|compose.*|deploy|tutorial|overlap|lost_state|systemd_docker|systemd_maintenance)"
+    r"test_real_(docker.*|compose.*|deploy|tutorial|overlap|lost_state|systemd_docker|systemd_maintenance"
+    r"|upgrade_estate)"
 )
 
 # No deadline: a busy machine is no failure. The same examples every run: a red test stays red.
