@@ -102,6 +102,8 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Cluster]
             print(f"--- {twin.name}\n{daemon.tail(twin.log, 30)}")
             twin.kill()
         lab.down()
+        for twin in twins:
+            twin.close()
 
 
 @pytest.fixture(autouse=True)

@@ -94,7 +94,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     ),
     "a multicast MAC": (f"attach red {AT} --mac 01:00:5e:00:00:01", USAGE, "--mac: '01:00:5e:00:00:01' is not a valid interface address: it is multicast or all zero"),
     "the MAC of nobody": (f"attach red {AT} --mac 00:00:00:00:00:00", USAGE, "--mac: '00:00:00:00:00:00' is not a valid interface address: it is multicast or all zero"),
-    "a MAC that is none": (f"attach red {AT} --mac 02-00-00-00-00-01", USAGE, ".*02-00-00-00-00-01.*"),
+    "a MAC that is none": (f"attach red {AT} --mac 02:00:00:00:01", USAGE, ".*02:00:00:00:01.*"),
     "another endpoint's MAC": (f"attach bridge {AT} --mac {{mac}}", FAILED, "mac: {mac} is used by endpoint web on host1"),
     "a port that an endpoint publishes": (
         f"attach red {AT} --publish 8080:80", FAILED,
