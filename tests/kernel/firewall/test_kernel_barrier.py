@@ -9,6 +9,11 @@ import pytest
 from meshd.core.plan import barrier
 from meshd.core.plan.marks import GUARDED, JUDGED_IN, JUDGED_OUT
 from meshd.core.plan.objects import KernelObjects, Link
+from meshd.core.plan.reserved_numbers import (
+    ACCELERATION_PREFERENCE,
+    CLOSED_TAP_PREFERENCE,
+    SECOND_PASS_PREFERENCE,
+)
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.diagnose.evidence.survey import DropCounters, survey
 from meshd.system.kernel.namespace import Namespace
@@ -168,7 +173,11 @@ def test_only_another_programs_filter_makes_a_guarded_bridge_a_suspect_in_a_trac
     site.barrier.guard_networks(KernelObjects(links=LINKS))
     site.repair()
     assert not is_suspect()
-    site.netns.run("tc", "filter", "add", "dev", BRIDGE, "egress", "bpf", "da", "bytecode", "1,6 0 0 2")
+    add, program = ("tc", "filter", "add", "dev", BRIDGE, "egress"), ("bpf", "da", "bytecode", "1,6 0 0 2")
+    for preference in (SECOND_PASS_PREFERENCE, CLOSED_TAP_PREFERENCE, ACCELERATION_PREFERENCE):
+        site.netns.run(*add, "pref", str(preference), *program)
+        assert not is_suspect()
+    site.netns.run(*add, "pref", "100", *program)
     assert is_suspect()
 
 

@@ -14,6 +14,7 @@ from meshd.core.plan.reserved_numbers import (
     ACCELERATION_PREFERENCE,
     BARRIER_PREFERENCE,
     CLOSED_TAP_PREFERENCE,
+    SECOND_PASS_PREFERENCE,
 )
 from meshd.errors import KernelError
 from meshd.system.kernel.netlink import frames
@@ -33,6 +34,12 @@ _PARENTS: dict[Hook, int] = {"ingress": 0xFFFFFFF2, "egress": 0xFFFFFFF3}
 _REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
 _MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
 _DROPS = struct.Struct("=12xI")  # in struct tc_stats
+_OWN_PREFERENCES = (
+    BARRIER_PREFERENCE,
+    SECOND_PASS_PREFERENCE,
+    CLOSED_TAP_PREFERENCE,
+    ACCELERATION_PREFERENCE,
+)
 _GONE = (errno.ENOENT, errno.ENODEV)
 _UNKNOWN_KIND = (errno.ENOENT, errno.EOPNOTSUPP)
 
@@ -100,11 +107,11 @@ def read_hook(
 
 
 def has_foreign_filters(link: Netlink, index: int) -> bool:
-    """Return whether a device has a filter at another preference than the barrier's. Raises KernelError."""
+    """Return whether a device has a filter at a preference that meshd does not use. Raises KernelError."""
     for parent in _PARENTS.values():
         asked = frames.pack_request(RTM_GETTFILTER, frames.DUMP, TCMSG.pack(0, index, 0, parent, 0))
         found = frames.parse(link.dump(asked), RTM_NEWTFILTER, TCMSG)
-        if any(head[4] >> 16 != BARRIER_PREFERENCE for head, _ in found):
+        if any(head[4] >> 16 not in _OWN_PREFERENCES for head, _ in found):
             return True
     return False
 
