@@ -56,6 +56,8 @@ def lab(tmp_path_factory):
     lab = Lab.up(2, tmp_path_factory.mktemp("openapi") / "lab")
     try:
         first = lab.hosts[0]
+        first.configure(acceleration={"enabled": False})  # or the response of its capture route never ends
+        first.json("reload")
         first.json("network", "create", "blue", "--ipv6")
         for host, name in zip(lab.hosts, ("web", "db"), strict=True):
             host.wait_network("blue")

@@ -60,6 +60,7 @@ def world(tmp_path_factory):
             assert host.run("sysctl", "-w", "net.ipv4.icmp_ratemask=0").returncode == 0
             ready = SimpleNamespace(lab=lab, host=host, app=app, folder=folder)
             wait_answering(ready)
+            host.wait_in_sync()  # the daemon answers for a new name before it has written it to the kernel
             yield ready
     finally:
         lab.down()
