@@ -132,11 +132,11 @@ def test_old_and_new_addresses_reach_each_other_and_policy_follows(operator, kin
         rule = "chain forward { type filter hook forward priority 0; ct state invalid drop; }"
         wires.nft(host.ns, f"table inet own {{ {rule}; }}")
     pairs = [pair for each in itertools.product(old, new) for pair in (each, each[::-1])]
-    for _ in br_netfilter_modes(operator.lab):
+    for netfilter in br_netfilter_modes(operator.lab):
         for (source, target), family in itertools.product(pairs, (0, 1)):
             for protocol, size in (("tcp", 50_000), ("udp", 4000)):
                 seen = ask(source.ns, target.ips[family], 8000, protocol, size=size)
-                assert seen == (target.name, source.ips[family])
+                assert seen == (target.name, source.ips[family]), f"{protocol}, br_netfilter {netfilter}"
 
     two.json("policy", "allow", "blue", "--from", "old0", "--to", "new1")
     two.json("policy", "allow", "blue", "--from", "new0", "--to", "old1")

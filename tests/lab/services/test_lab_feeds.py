@@ -117,6 +117,7 @@ def test_nobody_else_answers_while_the_daemon_is_down(operator):
     host.start()
     sees(reader.ns, "reader")
     host.stop()
+    run(host, f"ip address flush to {V4} dev lo")  # while the host has it, no packet for it is routed
     with closing(Server(lan, "router", FEED_PORT)):
         for ns in (reader.ns, host.ns):
             with promise("only meshd answers at the feeds' address"):
