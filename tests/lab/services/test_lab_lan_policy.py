@@ -63,10 +63,13 @@ def callers(lab, attach, network):
 
 def move_to(lab, holder):
     others = [host for host in lab.hosts if host is not holder]
-    for command in ("drain", "undrain"):
+    try:
+        drained = [host.json("drain") for host in others]
+        wait_for(f"the move after {drained}", MOVED_S, lambda: wait_for_holder(lab.hosts) is holder)
+    finally:
         for host in others:
-            host.json(command)
-        wait_for("the move", MOVED_S, lambda: wait_for_holder(lab.hosts) is holder)
+            host.json("undrain")
+    wait_for("the holder stays", MOVED_S, lambda: wait_for_holder(lab.hosts) is holder)
 
 
 def assert_admitted(caller, port=PORT):
