@@ -147,8 +147,8 @@ def boot(host):
     wait_ready(host)
 
 
-def running(host):
-    return {*host.sh("virsh list --name").split()}
+def running(host, options=""):
+    return {*host.sh(f"virsh list --name {options}").split()}
 
 
 @contextmanager
@@ -459,7 +459,8 @@ def test_autostarted_guest_survives_a_slow_boot_and_holds_up_no_other(lan, stack
             (first.root / "root/slow").unlink()
         booted.result()
         by_hand.result()
-    wait_for("the guests", lambda: running(first) == {"vm1", "other", "manual"}, GUEST_S)
+    # A guest is listed as paused while its hook attaches it.
+    wait_for("the guests", lambda: running(first, "--state-running") == {"vm1", "other", "manual"}, GUEST_S)
     assert inside(web, address(first, "vm1"), "echo up") == "up\n"
 
 
