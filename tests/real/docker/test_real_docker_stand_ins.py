@@ -37,7 +37,7 @@ def first(folders):
     """The folder of a running project. host1 serves port 8081 itself, and forwards 8080 to the other hosts."""
     for name, text in {"compose.yaml": PROJECT, "Dockerfile": DOCKERFILE, "version": "1"}.items():
         write(folders[:1], name, text)
-    place(folders[:1], api=["host2", "host3"])
+    place(folders[:1], 'balance.api = "publish-on=host1"', api=["host2", "host3"])
     folders[0](f"{ALL} --build")
     yield folders[0]
     folders[0].run("meshctl compose down --all")
