@@ -23,6 +23,7 @@ from meshd.runtimes.docker.helper.intercept import ALIVE_S
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, FIRST6
 from tests.real.rigs.realdocker import IMAGE, Engine
+from tests.support import acceleration
 from tests.support.getaddrinfo import C_SOURCE
 from tests.support.safety import promise
 
@@ -397,8 +398,10 @@ def test_names_resolve_during_and_after_a_restart_of_docker(helped):
 @pytest.mark.every_docker
 def test_the_namespace_of_a_removed_container_is_released(helped):
     def sockets():
-        pids = (helped.host.pid, helped.helpers[-1].pid)
-        return [len(os.listdir(f"/proc/{pid}/fd")) for pid in pids]
+        daemon, helper = (
+            len(os.listdir(f"/proc/{each.pid}/fd")) for each in (helped.host, helped.helpers[-1])
+        )
+        return [daemon - acceleration.programs(helped.host), helper]  # acceleration may start at any time
 
     helped.engine.run("first", "green")
     assert ask(helped, "first", "example.org") == OUTSIDE
