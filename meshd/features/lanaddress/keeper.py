@@ -238,7 +238,15 @@ class LanAddressManager:
                 log.info("LAN address taken", address=text_ip(ip), interface=lan.survey.nics[ip].name)
             case Action.RELEASE:
                 await lan.release(ip)
-                log.info("LAN address released", address=text_ip(ip), heard_elsewhere=silenced)
+                own = situation.own
+                log.info(
+                    "LAN address released",
+                    address=text_ip(ip),
+                    heard_elsewhere=silenced,
+                    reachable_services=own.services,
+                    gateway_silent=own.cut_off,
+                    drained=own.drained,
+                )
 
     def _own_claim(self, ip: bytes) -> LanClaim:
         """Describe how well this host is suited for an address."""
