@@ -31,9 +31,10 @@ def mac_of(ns, device="eth0"):
     return json.loads(wires.ip("-n", ns, "-json", "link", "show", device))[0]["address"]
 
 
-def states(host, service="web"):
-    """Return the holder's name and the state of each of a service's addresses, as a host sees them."""
-    return [(each["host"], each["state"]) for each in host.get("services", service)["lan_holders"]]
+def states(host, service="web", ips=ADDRESSES):
+    """Return the holder's name and the state of each of these addresses of a service, as a host sees them."""
+    holders = host.get("services", service)["lan_holders"]
+    return [(each["host"], each["state"]) for each in holders if each["address"] in ips]
 
 
 def wait_for_holder(hosts, service="web", ips=ADDRESSES):
@@ -44,7 +45,9 @@ def wait_for_holder(hosts, service="web", ips=ADDRESSES):
         found[:] = [host for host in hosts if any(has(host, ip) for ip in ips)]
         known = (service in [each["name"] for each in host.get("services")] for host in hosts)
         expected = [(host.name, "held") for host in found] * len(ips)
-        return len(found) == 1 and all(known) and all(states(host, service) == expected for host in hosts)
+        return (
+            len(found) == 1 and all(known) and all(states(host, service, ips) == expected for host in hosts)
+        )
 
     try:
         wait_for("one host to hold the addresses", MOVED_S, settled)

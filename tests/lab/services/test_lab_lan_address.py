@@ -16,6 +16,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab.sites import TWO_SERVERS, sites
 from tests.support import manual
+from tests.support.advice import NOTICED_S
 from tests.support.lab_lanaddress import (
     ADDRESSES,
     MOVED_S,
@@ -84,7 +85,9 @@ def warnings(host):
 
 
 def wait_for_warning(host, words):
-    wait_for(f"a warning with {words!r}", MOVED_S, lambda: sum(words in each for each in warnings(host)) == 2)
+    wait_for(
+        f"a warning with {words!r}", NOTICED_S, lambda: sum(words in each for each in warnings(host)) == 2
+    )
     return warnings(host)
 
 
@@ -143,10 +146,10 @@ def test_only_the_holder_answers_while_its_gossip_is_cut(lab3, holder, tmp_path)
 @pytest.mark.long
 def test_one_holder_remains_after_a_partition_and_after_a_pulled_cable(lab3, holder, tmp_path):
     with cut_off(lab3, holder):
-        wait_for_holder(others(lab3, holder))
-    wait_for("one holder", MOVED_S, lambda: len(holding(lab3)) == 1)
+        for ip in ADDRESSES:  # each has its own election, so they may go to different hosts
+            wait_for_holder(others(lab3, holder), ips=[ip])
+    holder, _ = (wait_for_holder(lab3.hosts, ips=[ip]) for ip in ADDRESSES)
     wait_until_served(lab3.lan)
-    holder = next(host for host in lab3.hosts if has(host, V4))
     wires.batch(lab3.lan, [f"link set p{holder.number} down"])
     try:
         wait_for("the release", MOVED_S, lambda: not has(holder, V4))
@@ -286,7 +289,9 @@ def test_status_reports_a_holder_whose_answers_are_filtered(lab3, holder):
     arp = f"table arp mute {{ chain out {{ type filter hook output priority 0; arp saddr ip {V4} drop; }}; }}"
     with table(holder.ns, arp):
         wires.batch(lab3.lan, [f"neigh flush to {V4}"])
-        wait_for("the warning", MOVED_S, lambda: any("does not answer" in each for each in warnings(holder)))
+        wait_for(
+            "the warning", NOTICED_S, lambda: any("does not answer" in each for each in warnings(holder))
+        )
         assert holder.run("sh", "-c", warnings(holder)[0].rpartition(": ")[2]).returncode == 0
         wait_until_served(lab3.lan)
 
@@ -435,8 +440,7 @@ def test_a_host_never_uses_the_addresses_as_its_own_and_hands_them_over_when_it_
                 "192.0.2.2",
             ]
 
-        wait_for("both to be held", MOVED_S, lambda: all(state == "held" for _, state in states(holder)))
-        leaver = next(host for host in lab.hosts if has(host, V4))
+        leaver, _ = (wait_for_holder(lab.hosts, ips=[ip]) for ip in ADDRESSES)
         (last,) = others(lab, leaver)
         assert "warnings" not in leaver.json("leave", "--yes")
         assert (holding(lab), wait_for_holder([last])) == ([last], last)
