@@ -7,7 +7,6 @@ import math
 
 import trio
 
-from meshd.core.node import Node
 from meshd.core.swim.members import State
 from meshd.errors import Unavailable
 from meshd.features.networks import networks, peer_waits
@@ -15,6 +14,7 @@ from meshd.model import Item
 from meshd.system.agent.cluster import Cluster
 
 FIRST_SYNC_S = 20.0  # less than the 30 s for which Docker waits for a driver
+HEARD_S = 30.0  # how long a datagram counts as evidence of a peer whose member record is still missing
 AFTER_REBOOT_S = 10.0
 STEP_S = 0.02
 
@@ -30,15 +30,25 @@ async def wait_until_attach_allowed(cluster: Cluster, network: Item) -> None:
     if not cluster.node.freshness.lacks_initial_sync:
         await _wait_after_reboot(cluster)
     elif networks.settings_from_record(network).creator != cluster.me:
-        await _wait_for_first_sync(cluster.node, networks.settings_from_record(network).name)
+        await _wait_for_first_sync(cluster, networks.settings_from_record(network).name)
 
 
-async def _wait_for_first_sync(node: Node, network: str) -> None:
+async def _wait_for_first_sync(cluster: Cluster, network: str) -> None:
+    node = cluster.node
+
+    def hears_peer() -> bool:
+        """The peers' member records may be the last to arrive, so the list of members is not enough."""
+        return cluster.clock.now() - node.peers.heard_at < HEARD_S
+
+    def may_sync() -> bool:
+        others = node.others()
+        return any(each.state != State.FAILED for each in others) if others else hears_peer()
+
     with trio.move_on_after(FIRST_SYNC_S):
         # The node syncs by itself: when it meets a peer, and again while their digests differ.
-        while node.freshness.lacks_initial_sync and any(each.state != State.FAILED for each in node.others()):  # noqa: ASYNC110
+        while node.freshness.lacks_initial_sync and may_sync():  # noqa: ASYNC110
             await trio.sleep(STEP_S)
-    if node.freshness.lacks_initial_sync and node.others():
+    if node.freshness.lacks_initial_sync and (node.others() or hears_peer()):
         raise Unavailable(
             "this host has not received all of the cluster's records yet, so it may lack the policy of "
             f"{network}; nothing was attached",

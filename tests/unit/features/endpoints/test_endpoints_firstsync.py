@@ -5,6 +5,8 @@ import trio
 
 from meshd.core.node import SyncWanted
 from meshd.errors import Unavailable
+from meshd.features.endpoints.firstsync import FIRST_SYNC_S
+from meshd.model import Kind
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 from tests.unit.core.node.node_peers import Among, host
@@ -37,6 +39,21 @@ async def test_an_attach_fails_if_the_first_sync_does_not_end(autojump_clock, wo
     with pytest.raises(Unavailable, match="may lack the policy of blue"):
         await attach(new, ask())
     assert not new.endpoints
+
+
+async def test_an_attach_waits_if_the_network_arrives_before_any_member(autojump_clock):
+    world = World(2)
+    one, two = world.hosts
+    alone = World(1)
+    (new,) = alone.hosts
+    new.node.freshness.note_empty_start(alone.time)
+    new.node.peers.heard_at = alone.time
+    await made(two)
+    for item in one.store.live(Kind.NETWORK):
+        new.take(item)
+    with pytest.raises(Unavailable, match="may lack the policy of blue"):
+        await attach(new, ask())
+    assert trio.current_time() >= FIRST_SYNC_S
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
