@@ -3,6 +3,8 @@
 `systemctl stop NAME` leaves NAME.socket listening, and any connection starts the service again, even one that
 arrives while the service is still stopping. So each connection first asks systemd for the service's state.
 Running systemctl that often would be too slow, so this module makes the one D-Bus call itself.
+
+A stop between that answer and the connection goes unnoticed, and a queued connection cannot be withdrawn.
 """
 
 import contextlib

@@ -184,6 +184,8 @@ def test_a_stopped_docker_stays_stopped(host, packages, names):
     host.sh("usermod -aG docker meshd; systemctl restart meshd; meshctl network create red")
     wait_for("the first sync", lambda: "red" in host.sh("docker network ls").split(), SOON_S)
     host.sh(f"{RUN} --name checked --network blue --health-cmd true --health-interval 1s box")
+    wait_for("the health check", lambda: "checked" in host.sh("docker ps -f health=healthy"), SOON_S)
+    time.sleep(3)  # meshd inspects the container, and a request that is under way would start Docker again
     host.sh("systemctl stop docker; meshctl network create green; sleep 6")
     host.sh("meshctl status || true; meshctl doctor", check=False)
     install(host, packages[NEXT])
