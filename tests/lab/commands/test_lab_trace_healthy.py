@@ -214,6 +214,8 @@ def test_rule_that_drops_an_applications_calls_is_named(networks, source_kind, t
     source, target = network.working_path(source_kind, target_kind, "other_host")
     drop = f"type filter hook forward priority 0; ip saddr {source.ip} tcp dport {PORT} drop;"
     with calling(source, target), table(target.host.ns, f"table bridge other {{ chain c {{ {drop} }}; }}"):
+        # An accelerated network obeys a new rule only after a moment.
+        wait_for("the rule to apply", SETTLE_S, lambda: not answers(source.ns, target.ip, PORT))
         for on in network.hosts:
             done = trace(source, target, on, *WITH_PORT)
             assert (done.returncode, "of table bridge other" in done.stdout) == (1, True), done.stdout
