@@ -9,7 +9,6 @@ from trio.testing import MockClock
 
 from meshd.core.node import authority, ringkeys
 from meshd.core.wire import hostkeys, proofs
-from meshd.features.policy.nftables import trackingonly
 from meshd.system.agent import housekeeping
 from tests.support.daemons import Lan
 
@@ -34,13 +33,6 @@ def simulate(seed, monkeypatch, inline_threads):
     monkeypatch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
     monkeypatch.setattr(trio._core._run, "_r", Random(seed))
     monkeypatch.setattr(housekeeping, "REST", 0)
-    # Every daemon renders the same rules at its start, which took a tenth of the time.
-    render = cache(trackingonly.render_chains)
-    monkeypatch.setattr(
-        trackingonly,
-        "render_chains",
-        lambda versions, resolvers, **options: render(tuple(versions), tuple(resolvers), **options),
-    )
 
     async def main(scenario):
         async with trio.open_nursery() as nursery:
