@@ -46,7 +46,7 @@ def checked(result):
 @functools.cache
 def namespace_folder():
     """Return the folder of named namespaces, after `ip` has made it a shared mount."""
-    name = "mt-" + secrets.token_hex(4)
+    name = "mt-" + secrets.token_hex(8)
     subprocess.run(["ip", "netns", "add", name], check=True)
     subprocess.run(["ip", "netns", "del", name], check=True)
     return Path("/run/netns")
@@ -60,7 +60,7 @@ class Netns:
 
     def __init__(self):
         require_namespaces()
-        self.name = "mt-" + secrets.token_hex(4)
+        self.name = "mt-" + secrets.token_hex(8)
         self._path = namespace_folder() / self.name
         self._path.touch(0, exist_ok=False)
         self._thread = concurrent.futures.ThreadPoolExecutor(1, initializer=self._enter)
