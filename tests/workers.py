@@ -1,8 +1,8 @@
 """``pytest --workers N`` collects the tests once, then forks N processes that each run one file at a time.
 
-Collecting takes 6 to 16 seconds of CPU, which pytest-xdist would spend again in every worker. Quick files are
-handed out last, so that all workers finish together. The tests of a file share a worker, and so their module-scoped
-fixtures. tests/retries.py chooses the failed files that are then run again.
+Collecting takes 6 to 16 seconds of CPU, which pytest-xdist would spend again in every worker. Files with the
+mark ``first`` are handed out first, and quick files last, so that all workers finish together. The tests of a file share
+a worker, and so their module-scoped fixtures. tests/retries.py chooses the failed files that are then run again.
 """
 
 import multiprocessing
@@ -39,7 +39,9 @@ def pytest_runtestloop(session):
         files.setdefault(item.path, []).append(item)
     retries = Retries(session.config)
     try:
-        run(session, sorted(files.values(), key=is_quick), retries)
+        run(
+            session, sorted(files.values(), key=lambda tests: (not is_first(tests), is_quick(tests))), retries
+        )
         for path in retries.files_to_run_again():
             run(session, [files[path]], retries)
     finally:
@@ -47,6 +49,10 @@ def pytest_runtestloop(session):
     if session.shouldfail:
         raise session.Failed(session.shouldfail)
     return True
+
+
+def is_first(tests):
+    return any(test.get_closest_marker("first") for test in tests)
 
 
 def is_quick(tests):

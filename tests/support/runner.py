@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 PLUGINS = [f"-ptests.{name}" for name in ("progress", "retries", "skips", "workers")]
-SETTINGS = "[pytest]\nmarkers =\n lab\n kernel\n real\n"
+SETTINGS = "[pytest]\nmarkers =\n lab\n kernel\n real\n first\n"
 
 
 def run_pytest(folder, files, *options):

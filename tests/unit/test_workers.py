@@ -69,3 +69,9 @@ def test_no_skips_fails_a_skipped_test_and_progress_counts_it(tmp_path):
     assert done.returncode == pytest.ExitCode.TESTS_FAILED
     assert "needs a program (an error with --no-skips)" in done.stdout
     assert done.stdout.splitlines()[0].endswith(" s  1 of 1 tests, 1 failed")
+
+
+def test_marked_files_are_handed_out_first_and_quick_files_last(tmp_path):
+    body = "def test_it():\n with open('order', 'a') as order: print(__name__, file=order)"
+    run(tmp_path, "--workers=1", a=body, b=f"@pytest.mark.lab\n{body}", c=f"@pytest.mark.first\n{body}")
+    assert (tmp_path / "order").read_text().split() == ["test_c", "test_b", "test_a"]

@@ -34,7 +34,7 @@ from tests.real.rigs.bootedmesh import (
 from tests.support import releases
 from tests.support.advice import NOTICED_S
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.first, pytest.mark.timeout(600)]
 
 BLUE = "blue"
 NETWORKS = {
