@@ -36,6 +36,7 @@ CHAINS_ON_PATH = {
 """The base chains that every packet between two hosts' containers passes there, if br_netfilter is on."""
 
 REMOVED_S = 90  # a periodic job removes some rules
+LISTED_EVERY_S = 3  # during such a long wait, because each listing takes 50 ms of CPU time
 
 NETWORKS = {
     "ipv6": "--ipv6",
@@ -77,7 +78,7 @@ def leaves_no_rules(host: Host) -> Iterator[list[str]]:
     before = ruleset(host)
     yield before
     with suppress(Failed):
-        wait_for("the rules are removed", REMOVED_S, lambda: ruleset(host) == before)
+        wait_for("the rules are removed", REMOVED_S, lambda: ruleset(host) == before, LISTED_EVERY_S)
     left = "\n".join(difflib.unified_diff(before, ruleset(host), n=0, lineterm=""))
     assert not left, f"rules stay after their last use:\n{left}"
 
