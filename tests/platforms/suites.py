@@ -149,7 +149,7 @@ def quick() -> list[Job]:
 
 
 def full() -> list[Job]:
-    """Return the long jobs. The demo on Debian 13 and Linux 6.1 is in tests/real."""
+    """Return the long jobs. The demo on Debian 13, and with forked programs on Linux 6.1, is in tests/real."""
     labs = _split(_labs_with_guest_marker(), {"relays": LAB_JOBS["relays"], "others": ("*",)})
     return [
         *_on_oldest_kernel(),
@@ -180,6 +180,7 @@ def _on_oldest_kernel() -> list[Job]:
     tunnel = (*LONG_PYTEST, "-k", "booted_with", "tests/lab/advice/test_lab_advice_tunnels.py")
     return [
         *jobs,
+        Job("demo", "6.1", DEMO),
         Job("acceleration without br_netfilter", "6.1", accelerated),
         Job("blocked modules", "6.1", ("env", "MESHD_BLOCK_MODULES=1", *blocked)),
         Job("README example without IPv6", "6.1", readme, boot_args="ipv6.disable=1"),

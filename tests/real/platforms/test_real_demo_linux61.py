@@ -8,4 +8,4 @@ pytestmark = [pytest.mark.ci, pytest.mark.emulated, pytest.mark.timeout(3600)]
 
 
 def test_the_demo_passes(record_property):
-    record_property("figure", run_demo("6.1"))
+    record_property("figure", run_demo("6.1", "tests.lab.forked_demo"))

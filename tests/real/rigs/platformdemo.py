@@ -11,9 +11,9 @@ POLICY_STEP = 2 + STEPS.index(Demo.policy)  # step 1 starts the lab
 PLATFORM = '. /etc/os-release; echo "$PRETTY_NAME on Linux $(uname -r)"'
 
 
-def run_demo(platform: str) -> str:
+def run_demo(platform: str, module: str = "meshctl.lab.demo") -> str:
     """Fail unless the demo passes. Return a line that names the distribution and the kernel."""
-    script = f"{PLATFORM}; exec python -m meshctl.lab.demo"
+    script = f"{PLATFORM}; exec python -m {module}"
     command = [sys.executable, "-m", "tests.platforms", platform, "sh", "-c", script]
     with subprocess.Popen(
         command,
