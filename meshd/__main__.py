@@ -117,7 +117,7 @@ def _check_keyring_files(keyring: Path) -> None:
 
 
 def _print_error(error: MeshdError, code: int) -> int:
-    lines = [f"error: {error.what}", *([f"hint: {error.hint}"] if error.hint else [])]
+    lines = [f"error: {error}", *([f"hint: {error.hint}"] if error.hint else [])]
     # Escape control characters, because the error may quote any text from the operator's file.
     text = "".join(f"{escaped(line)}\n" for line in lines)
     _write(text, sys.stderr)

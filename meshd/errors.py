@@ -1,12 +1,11 @@
 """meshd's exception classes, organised by who is at fault.
 
-An error's ``what`` states the problem and what was left unchanged, and its ``hint`` says what to do next.
+An error's ``what`` states the problem, and its ``hint`` says what to do next. Print ``str(error)``, which
+adds "nothing was changed" if the error is ``unchanged``. Quote ``what`` in an error with another outcome.
 http/errors.py maps its ``code`` to an HTTP status.
 """
 
 from collections.abc import Iterable, Sequence
-
-_OUTCOMES = ("; nothing was changed", "; nothing was started")
 
 
 class MeshdError(Exception):
@@ -21,6 +20,7 @@ class MeshdError(Exception):
         what: str,
         hint: str = "",
         *,
+        unchanged: bool = False,
         code: str | None = None,
         lines: Sequence[str] = (),
         choices: Sequence[str] = (),
@@ -28,18 +28,14 @@ class MeshdError(Exception):
         super().__init__(what)
         self.what = what  # a one-line description, without a trailing full stop
         self.hint = hint
+        self.unchanged = unchanged  # tell the user that the failed request has changed nothing
         self.lines = lines  # commands or configuration lines that are printed after the hint
         self.choices = choices  # the valid names that the hint offers in place of an unknown one
         if code is not None:
             self.code = code
 
-    @property
-    def cause(self) -> str:
-        """``what`` without its statement of what was left unchanged, for a caller whose outcome differs."""
-        cause = self.what
-        for outcome in _OUTCOMES:
-            cause = cause.replace(outcome, "")
-        return cause
+    def __str__(self) -> str:
+        return f"{self.what}; nothing was changed" if self.unchanged else self.what
 
 
 class BadRequest(MeshdError):
@@ -71,8 +67,8 @@ class SubnetOverlap(Conflict):
 class InUse(Conflict):
     """Endpoints already use the requested resource; ``holders`` has their ids. Nothing was changed."""
 
-    def __init__(self, what: str, hint: str, holders: Iterable[bytes]) -> None:
-        super().__init__(what, hint)
+    def __init__(self, what: str, hint: str, holders: Iterable[bytes], *, unchanged: bool = False) -> None:
+        super().__init__(what, hint, unchanged=unchanged)
         self.holders = tuple(holders)
 
 
@@ -142,11 +138,20 @@ class KernelError(MeshdError):
     code = "kernel"
 
     def __init__(
-        self, what: str, hint: str = "", *, errno: int = 0, words: str = "", remedy: str = ""
+        self,
+        what: str,
+        hint: str = "",
+        *,
+        unchanged: bool = False,
+        errno: int = 0,
+        words: str = "",
+        remedy: str = "",
     ) -> None:
         # The error's description, without the command that fixes it.
         self.problem = f"{what}: {words}" if words else what
-        super().__init__(f"{self.problem}; run: {remedy}" if remedy else self.problem, hint)
+        super().__init__(
+            f"{self.problem}; run: {remedy}" if remedy else self.problem, hint, unchanged=unchanged
+        )
         self.errno = errno  # a positive number, although netlink reports it as negative
         self.words = words  # the kernel's own error message (netlink extack), or strerror
         self.remedy = remedy  # the command that fixes the cause, or ""

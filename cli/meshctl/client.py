@@ -257,7 +257,6 @@ def error_from_response(status: int, document: Any) -> Failed:
     hint = "\n".join([str(answer.get("hint") or ""), *map(str, lines if isinstance(lines, list) else ())])
     if answer.get("reason") == "subnet-overlap":
         return SubnetOverlap(what, hint, str(answer.get("host", "")))
-    choices = answer.get("choices")
-    return ERRORS.get(status, Failed)(
-        what, hint, tuple(map(str, choices)) if isinstance(choices, list) else ()
-    )
+    offered = answer.get("choices")
+    choices = tuple(map(str, offered)) if isinstance(offered, list) else ()
+    return ERRORS.get(status, Failed)(what, hint, choices, unchanged=answer.get("unchanged") is True)

@@ -72,4 +72,4 @@ def ask_to_continue(invocation: Invocation, instead: str = "stop the containers 
         return
     click.echo("Continue? [y/N] ", nl=False, err=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Failed("cancelled; nothing was changed", f"{instead}, or repeat the command with --yes")
+        raise Failed("cancelled", f"{instead}, or repeat the command with --yes", unchanged=True)

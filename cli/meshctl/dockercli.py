@@ -175,8 +175,9 @@ def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> 
     differing += settings
     if differing:
         raise Failed(
-            f"Docker has a different network named {name}: {'; '.join(differing)}; nothing was changed",
+            f"Docker has a different network named {name}: {'; '.join(differing)}",
             f"{shlex.join(_docker_argv(host, 'network', 'rm', name))}, or choose another name with --name",
+            unchanged=True,
         )
     return str(present["Id"])
 

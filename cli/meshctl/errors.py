@@ -9,18 +9,24 @@ EXIT_INTERRUPTED = 130  # 128 + SIGINT, as in shells
 class CommandError(Exception):
     """Base class of all expected failures.
 
-    ``what`` says what is wrong and what was left unchanged, in one lower-case line without a full stop.
-    ``hint`` says what to do next, and may be empty. ``choices`` are the valid names that the daemon has
-    offered in place of an unknown one.
+    ``what`` says what is wrong, in one lower-case line without a full stop. If the error is ``unchanged``,
+    ``str(error)`` adds "nothing was changed". ``hint`` says what to do next, and may be empty. ``choices``
+    are the valid names that the daemon has offered in place of an unknown one.
     """
 
     exit_status = EXIT_FAILED
 
-    def __init__(self, what: str, hint: str = "", choices: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, what: str, hint: str = "", choices: tuple[str, ...] = (), *, unchanged: bool = False
+    ) -> None:
         super().__init__(what)
         self.what = what
         self.hint = hint
         self.choices = choices
+        self.unchanged = unchanged
+
+    def __str__(self) -> str:
+        return f"{self.what}; nothing was changed" if self.unchanged else self.what
 
 
 class Failed(CommandError):

@@ -28,7 +28,7 @@ def report(error: BaseException) -> int:
         case click.Abort() | KeyboardInterrupt():
             return EXIT_INTERRUPTED
         case CommandError():
-            print_error(error.what, error.hint)
+            print_error(str(error), error.hint)
             return error.exit_status
         case click.UsageError():
             print_error(_usage_message(error), _usage_hint(error))

@@ -27,7 +27,8 @@ ERRORS = """
 An error is a JSON object. `error` says what went wrong, `hint` what to do, and `code` is a stable word for programs.
 `lines`, if present, holds commands or configuration lines that the hint refers to. `reason`, if present, narrows the code down:
 it is `subnet-overlap` if a subnet is taken, and `host` then names the host whose route has that subnet, if any.
-`partial` is true if the request may have made changes although it failed. With the code `unconfirmed`, the change is stored, but a host
+`unchanged` is true if meshd confirms that the request has changed nothing, and `partial` if it may have made changes although it failed.
+With the code `unconfirmed`, the change is stored, but a host
 has [not confirmed it](../operation/operate.md#when-a-host-does-not-confirm-a-change).
 
 The code decides the HTTP status; any other code has status 500.

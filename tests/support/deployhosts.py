@@ -128,7 +128,7 @@ class Worker(connection.Connection):
 
     def wait_for_login(self):
         if not self._process.host.is_up:
-            raise Failed(f"{self.name} cannot be reached by ssh; nothing was changed", self._hint)
+            raise Failed(f"{self.name} cannot be reached by ssh", self._hint, unchanged=True)
 
     def wait_for_worker(self):
         pass
@@ -157,7 +157,7 @@ class Worker(connection.Connection):
                 result = function(self._session, *map(session.convert, _serialised(args), hints))
                 result = [*result] if inspect.isgenerator(result) else result
         except CommandError as error:
-            raise Failed(f"{self.name}: {error.what}", error.hint) from None
+            raise connection.WorkerError(self.name, self._session.describe(error), error.hint) from None
         finally:
             for line in output.getvalue().splitlines():
                 self.show(line)

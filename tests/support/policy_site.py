@@ -70,7 +70,7 @@ class PolicySite(Site):
 
         async def failing(*args):
             if len(disk.batches) >= limit:
-                raise Unavailable("the disk is full; nothing was changed")
+                raise Unavailable("the disk is full", unchanged=True)
             await commit(*args)
 
         with mock.patch.object(disk, "commit", failing):

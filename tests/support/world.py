@@ -68,7 +68,7 @@ class MemoryDisk:
     async def commit(self, entries, then=lambda: None):
         await trio.lowlevel.checkpoint()
         if self.full:
-            raise Unavailable("the disk is full, nothing was changed", "make room")
+            raise Unavailable("the disk is full", "make room", unchanged=True)
         if entries:
             self.batches.append(list(entries))
         then()

@@ -110,9 +110,9 @@ def _read(path: str, name: str) -> bytes:
             with open(path, "rb") as file:
                 content = file.read(FILE_MAX_BYTES + 1)
     except OSError as error:
-        raise Failed(f"{name} cannot be read: {os_error_text(error)}; nothing was changed") from None
+        raise Failed(f"{name} cannot be read: {os_error_text(error)}", unchanged=True) from None
     if len(content) > FILE_MAX_BYTES:
-        raise Failed(f"{name} is larger than {FILE_MAX_BYTES >> 20} MiB; nothing was changed")
+        raise Failed(f"{name} is larger than {FILE_MAX_BYTES >> 20} MiB", unchanged=True)
     return content
 
 

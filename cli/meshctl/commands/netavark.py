@@ -166,7 +166,7 @@ def _error_line(error: Exception) -> str:
     """Return an error as one line, with its hint."""
     match error:
         case CommandError():
-            return f"{error.what} ({error.hint})" if error.hint else error.what
+            return f"{error} ({error.hint})" if error.hint else str(error)
         case cni.CniError():
             return f"{error.msg} ({error.details})" if error.details else error.msg
         case OSError():

@@ -46,7 +46,7 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
             if SWITCHES.get(options.get("encrypted", "no").lower()) and "encrypted" not in found["options"]:
                 hint = f"to encrypt the existing network: meshctl network update {found['name']} --encrypted"
             what = f"network {name} exists with other settings: {'; '.join(differences)}"
-            raise Failed(f"{what}; nothing was changed", hint)
+            raise Failed(what, hint, unchanged=True)
         _check_routes(wanted, found["subnets"])
         if switches.means_off(options.get("encrypted", "")) and found.get("clear_text") == "default":
             client.patch("networks", name, body={"encrypted": False})

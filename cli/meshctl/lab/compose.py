@@ -16,7 +16,8 @@ def find_host(destination: str, folder: Path) -> Host | None:
         copy = Path(f"/proc/{host.keeper}/root{folder.resolve()}")
         if copy.exists() and copy.samefile(folder):  # the hosts would overwrite each other's generated files
             raise Failed(
-                f"the lab's hosts share {folder}, but each needs its own copy; nothing was changed",
+                f"the lab's hosts share {folder}, but each needs its own copy",
                 "copy the project to a folder in /opt, and run the command there",
+                unchanged=True,
             )
     return host

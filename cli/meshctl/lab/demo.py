@@ -406,7 +406,7 @@ def main() -> int:
     try:
         privileges.check("make demo")
     except Failed as error:
-        sys.stderr.write(f"error: {error.what}\nhint: {error.hint}\n")
+        sys.stderr.write(f"error: {error}\nhint: {error.hint}\n")
         return 1
     story = Narrator()
     began = time.monotonic()

@@ -70,8 +70,10 @@ def open_namespace(path: str) -> Iterator[Namespace]:
     fd = _open(path)
     try:
         if os.path.samestat(os.fstat(fd), os.stat(OWN)):
-            what = f"{path} is this host's own namespace; nothing was changed"
-            raise Failed(what, "specify a container's namespace, or attach the host itself with --host")
+            what = f"{path} is this host's own namespace"
+            raise Failed(
+                what, "specify a container's namespace, or attach the host itself with --host", unchanged=True
+            )
         yield Namespace(fd, path, call_in_namespace(fd, path, _current_netns_cookie))
     finally:
         os.close(fd)

@@ -29,15 +29,15 @@ MODULES_FILE = Path("/etc/modules-load.d/meshd-kubernetes.conf")
 def is_pod_network(socket: str, network: str) -> bool:
     """Ask the daemon whether a network was created with --kubernetes. Raises Failed if it does not exist."""
     if not NETWORK_NAME.fullmatch(network) or network in ("none", "host"):
-        what = f"--network: containers cannot be attached to {network!r}; nothing was changed"
-        raise WrongUsage(what, "meshctl network ls lists the networks")
+        what = f"--network: containers cannot be attached to {network!r}"
+        raise WrongUsage(what, "meshctl network ls lists the networks", unchanged=True)
     try:
         found = Client(socket).get("networks", network)
     except Unreachable:
         warn(f"meshd is not running, so network {network} was not checked; run meshctl doctor once it is")
         return False
     except Failed as error:
-        raise Failed(f"{error.what}; nothing was changed", error.hint) from None
+        raise Failed(error.what, error.hint, unchanged=True) from None
     if "kubernetes" in found["options"]:
         return True
     if any(map(shutil.which, ("kubelet", "k3s", "k0s", "rke2", "microk8s"))):

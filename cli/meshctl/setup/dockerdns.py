@@ -17,7 +17,6 @@ DAEMON_JSON = Path("/etc/docker/daemon.json")
 NAME_SERVER = "169.254.53.53"
 USED_MAX = 3  # Docker ignores any further resolvers
 PROC = Path("/proc")
-UNCHANGED = "nothing was changed"
 
 
 def add_meshd_resolver(path: Path | None, redirected: Sequence[str]) -> tuple[Path, list[str], bool]:
@@ -29,8 +28,9 @@ def add_meshd_resolver(path: Path | None, redirected: Sequence[str]) -> tuple[Pa
     flags = dict(_dockerd_flags())
     if "--dns" in flags:
         raise Failed(
-            f"dockerd runs with --dns, and would refuse to start with dns in daemon.json too; {UNCHANGED}",
+            "dockerd runs with --dns, and would refuse to start with dns in daemon.json too",
             f"add --dns {NAME_SERVER} after that option, or remove the option and restart Docker first",
+            unchanged=True,
         )
     path = path or Path(flags.get("--config-file") or DAEMON_JSON)
     target = path.resolve()  # keep a symbolic link
@@ -47,7 +47,7 @@ def add_meshd_resolver(path: Path | None, redirected: Sequence[str]) -> tuple[Pa
         )
         files.replace_atomically(target, content.encode(), mode, owner)
     except OSError as error:
-        raise Failed(f"{path}: {error.strerror}; {UNCHANGED}", "run this as root, or use --file") from None
+        raise Failed(f"{path}: {error.strerror}", "run this as root, or use --file", unchanged=True) from None
     return path, resolvers, True
 
 
@@ -60,9 +60,9 @@ def _parse_daemon_json(path: Path, content: bytes) -> dict[str, Any]:
     try:
         settings = json.loads(content, object_pairs_hook=unique) if content.strip() else {}
     except (ValueError, RecursionError) as error:
-        raise Failed(f"{path} is not valid JSON: {error}; {UNCHANGED}", "correct the file") from None
+        raise Failed(f"{path} is not valid JSON: {error}", "correct the file", unchanged=True) from None
     if not isinstance(settings, dict):
-        raise Failed(f"{path} does not hold a JSON object; {UNCHANGED}", "correct the file")
+        raise Failed(f"{path} does not hold a JSON object", "correct the file", unchanged=True)
     return settings
 
 
@@ -77,19 +77,23 @@ def _updated_resolvers(path: Path, present: object, redirected: Sequence[str]) -
             raise TypeError
         first = [str(ipaddress.ip_address(f"{each}")) for each in present][:1]
     except (TypeError, ValueError):
-        raise Failed(f"dns in {path} is not a list of addresses; {UNCHANGED}", "correct the file") from None
+        raise Failed(
+            f"dns in {path} is not a list of addresses", "correct the file", unchanged=True
+        ) from None
     if first and first[0] not in (NAME_SERVER, *redirected):
         raise Failed(
-            f"{path} names the resolver {first[0]}, whose queries meshd does not redirect; {UNCHANGED}",
+            f"{path} names the resolver {first[0]}, whose queries meshd does not redirect",
             "add it to [dns] upstream in meshd.toml, restart meshd, and run this again",
+            unchanged=True,
         )
     if NAME_SERVER in present[:USED_MAX]:
         return present
     site = [each for each in present if each != NAME_SERVER] or redirected[: USED_MAX - 1]
     if not site:
         raise Failed(
-            f"this host has no resolver that containers can reach; {UNCHANGED}",
+            "this host has no resolver that containers can reach",
             f"add one to /etc/resolv.conf, or start meshd's containers with --dns {NAME_SERVER}",
+            unchanged=True,
         )
     return [*site[: USED_MAX - 1], NAME_SERVER, *site[USED_MAX - 1 :]]
 

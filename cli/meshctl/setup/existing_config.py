@@ -49,7 +49,7 @@ class ExistingConfig(NamedTuple):
         except (OSError, ValueError) as error:
             why = os_error_text(error) if isinstance(error, OSError) else error
             hint = "run as root; if the file is damaged, copy it from another host of this cluster"
-            raise Failed(f"{path} cannot be read: {why}; nothing was changed", hint) from None
+            raise Failed(f"{path} cannot be read: {why}", hint, unchanged=True) from None
 
     def same_cluster(self, token: Token) -> bool:
         """Return whether a token is for this host's cluster, even if the token has a different ring key."""
@@ -70,8 +70,8 @@ class ExistingConfig(NamedTuple):
             if value is not None and value != present[option]
         ]
         if differing:
-            what = f"this host is already set up by {self.path}: {'; '.join(differing)}; nothing was changed"
-            raise Failed(what, "set it in that file, then: systemctl restart meshd")
+            what = f"this host is already set up by {self.path}: {'; '.join(differing)}"
+            raise Failed(what, "set it in that file, then: systemctl restart meshd", unchanged=True)
 
 
 def read_existing(directory: Path, state_dir: str) -> ExistingConfig | None:

@@ -152,7 +152,7 @@ def write_new_files(directory: Path, files: list[NewFile]) -> None:
             with contextlib.suppress(OSError):
                 directory.rmdir()
         if isinstance(error, FileExistsError) and (path := error.filename2):  # only link(2) sets filename2
-            raise Failed(f"{path} already exists; nothing was changed", EXISTS_HINT) from None
+            raise Failed(f"{path} already exists", EXISTS_HINT, unchanged=True) from None
         raise unwritable_path_error(directory, error, "--config-dir") from None
 
 
@@ -170,8 +170,8 @@ def replace_atomically(path: Path, content: bytes, mode: int, owner: tuple[int, 
 def unwritable_path_error(path: Path, error: OSError, option: str) -> Failed:
     """Build the error for a path that cannot be written. ``option`` is the flag that selects another path."""
     hint = f"run as root, or choose a writable directory with {option}"
-    what = f"{path} cannot be written: {os_error_text(error)}; nothing was changed"
-    return Failed(what, hint if isinstance(error, PermissionError) else "")
+    what = f"{path} cannot be written: {os_error_text(error)}"
+    return Failed(what, hint if isinstance(error, PermissionError) else "", unchanged=True)
 
 
 @contextlib.contextmanager

@@ -125,7 +125,7 @@ def refuse_if_packaged(root: Path, remedy: str) -> None:
     """Raise Failed if the units were installed by a package, because only its manager may change those."""
     for place in PACKAGE_UNITS:
         if (root / place).exists():
-            raise Failed(f"{root / place} was installed by a package; nothing was changed", remedy)
+            raise Failed(f"{root / place} was installed by a package", remedy, unchanged=True)
 
 
 def _check_installable(scripts: Path, root: Path) -> None:
@@ -133,19 +133,21 @@ def _check_installable(scripts: Path, root: Path) -> None:
     refuse_if_packaged(root, "remove the package first, or use its meshctl")
     program = scripts / "meshd"
     if not program.is_file():
-        what = f"{program} does not exist; nothing was changed"
-        raise Failed(what, f"install the complete package with pip: {SOURCES}")
+        what = f"{program} does not exist"
+        raise Failed(what, f"install the complete package with pip: {SOURCES}", unchanged=True)
     needed = [program, *runnable.interpreter_files(), Path(__file__)]
     if root == Path("/") and (obstacle := runnable.obstacle(*needed, sandboxed=systemd.is_init_system())):
         raise Failed(
-            f"the unit's user cannot run {program}; nothing was changed: {obstacle}",
+            f"the unit's user cannot run {program}: {obstacle}",
             "use a Python (3.11 or later) and a directory that all users can read: "
             f"/usr/bin/python3 -m venv --clear /opt/meshd; /opt/meshd/bin/pip install {SOURCES}",
+            unchanged=True,
         )
     if root == Path("/") and (too_old := _run_script("check-nft")):
         raise Failed(
-            f"{too_old[0]}; nothing was changed",
+            too_old[0],
             "upgrade nftables, or the distribution: Debian 12 and Ubuntu 24.04 are new enough",
+            unchanged=True,
         )
 
 

@@ -47,8 +47,8 @@ def open_host_network() -> Iterator["HostNetworkReader"]:
         with pyroute2.IPRoute(groups=0) as ip:
             yield HostNetworkReader(ip)
     except pyroute2.NetlinkError as error:
-        what = f"this host's interfaces cannot be read: {error.args[1]}; nothing was changed"
-        raise Failed(what, "try again") from None
+        what = f"this host's interfaces cannot be read: {error.args[1]}"
+        raise Failed(what, "try again", unchanged=True) from None
 
 
 class HostNetworkReader:

@@ -107,8 +107,9 @@ def parse_token_secret(stream: BinaryIO, server: str) -> ApiServerCredentials:
         _tls_context_for_ca(ca)
     except (ValueError, LookupError, TypeError, RecursionError, OSError):
         raise Failed(
-            "the input is not a Secret in JSON with a token and a CA certificate; nothing was changed",
+            "the input is not a Secret in JSON with a token and a CA certificate",
             f"pass the output of {GET_SECRET}; Kubernetes fills it in a moment after {APPLY}",
+            unchanged=True,
         ) from None
     return ApiServerCredentials(server, ca, token)
 
@@ -142,16 +143,17 @@ def check_list_permissions(access: ApiServerCredentials) -> None:
         except (OSError, http.client.HTTPException, UnicodeError) as error:
             why = os_error_text(error) if isinstance(error, OSError) else "its response is not HTTP"
             raise Failed(
-                f"the connection to {access.server} failed: {why}; nothing was changed",
+                f"the connection to {access.server} failed: {why}",
                 "give --server the URL from kubelet's kubeconfig",
+                unchanged=True,
             ) from None
         if status != HTTPStatus.OK:
             hints: dict[int, str] = {
                 HTTPStatus.UNAUTHORIZED: f"the token is not valid there; get the current one: {GET_SECRET}",
                 HTTPStatus.FORBIDDEN: f"the account lacks its permissions: {APPLY}",
             }
-            what = f"{access.server} answered {status} to a request for {path}; nothing was changed"
-            raise Failed(what, hints.get(status, "check --server, or try again later"))
+            what = f"{access.server} answered {status} to a request for {path}"
+            raise Failed(what, hints.get(status, "check --server, or try again later"), unchanged=True)
 
 
 def write_credentials(access: ApiServerCredentials, folder: Path) -> None:
@@ -160,9 +162,7 @@ def write_credentials(access: ApiServerCredentials, folder: Path) -> None:
         group = grp.getgrnam(GROUP).gr_gid
     except KeyError:
         if systemd.is_init_system():
-            raise Failed(
-                f"the group {GROUP} does not exist; nothing was changed", "meshctl install"
-            ) from None
+            raise Failed(f"the group {GROUP} does not exist", "meshctl install", unchanged=True) from None
         group = os.getegid()
     try:
         folder.mkdir(mode=0o700, exist_ok=True)

@@ -45,9 +45,10 @@ def read_code(operator: str) -> str:
         code = sys.stdin.readline()
     if public_key(code) != operator:
         raise Failed(
-            "this code does not match the operator key that this host trusts; nothing was changed",
+            "this code does not match the operator key that this host trusts",
             "use the code that `meshctl init` or `meshctl key operator` printed; if it is lost: "
             "meshctl key operator --replace",
+            unchanged=True,
         )
     return code
 

@@ -76,9 +76,9 @@ def choose_first_host_address(bind: str | None) -> ChosenAddress:
     if address is None:
         raise Failed(
             "cannot choose this host's address: it has no default route, "
-            f"and {', '.join(shown[each] for each in offered) or 'no address that others could reach'}; "
-            "nothing was changed",
+            f"and {', '.join(shown[each] for each in offered) or 'no address that others could reach'}",
             "use --bind to give the address or interface at which other hosts reach this host",
+            unchanged=True,
         )
     index = next(each.ifindex for each in addresses if str(each.at.ip) == address)
     return ChosenAddress(
@@ -100,16 +100,16 @@ def check_seeds_routable(seeds: Sequence[str], bind: str | None, port: int) -> N
         if all(ip in own and number == port for ip, number in places):
             raise Failed(
                 f"the token's host is at {places[0][0]}, and so is this host: either this is the same host, "
-                "or both have the same address, as virtual machines often do on their first interface; "
-                "nothing was changed",
+                "or both have the same address, as virtual machines often do on their first interface",
                 "on the token's host, set [gossip] bind in /etc/meshd/meshd.toml to the interface that "
                 "both share, then: "
                 "systemctl restart meshd; meshctl token",
+                unchanged=True,
             )
         if not any(ip.is_loopback or ip in own or host.source(str(ip)) for ip, _ in places):
             those = ", ".join(str(ip) for ip, _ in places)
-            what = f"this host has no route to the token's hosts: {those}; nothing was changed"
-            raise Failed(what, "see: ip route")
+            what = f"this host has no route to the token's hosts: {those}"
+            raise Failed(what, "see: ip route", unchanged=True)
 
 
 def _check_bind_address(
@@ -125,18 +125,18 @@ def _check_bind_address(
         _check_bind_reachable(bind, addresses)
         own = {ipaddress.ip_address(bind).version}
     if not families & own:
-        what = f"--bind {bind}: the token's hosts are reached over IPv{families.pop()}; nothing was changed"
-        raise Failed(what, SHOW_ADDRESSES)
+        what = f"--bind {bind}: the token's hosts are reached over IPv{families.pop()}"
+        raise Failed(what, SHOW_ADDRESSES, unchanged=True)
 
 
 def _check_bind_reachable(bind: str, addresses: Sequence[Address]) -> None:
     """Raise Failed if other hosts cannot reach this one at ``bind``."""
     ip = ipaddress.ip_address(bind)
     if ip.is_unspecified or ip.is_multicast or (ip.version == 6 and ip.is_link_local):
-        what = f"--bind {bind} is not an address that other hosts can reach; nothing was changed"
-        raise Failed(what, SHOW_ADDRESSES)
+        what = f"--bind {bind} is not an address that other hosts can reach"
+        raise Failed(what, SHOW_ADDRESSES, unchanged=True)
     if not any(each.at.ip == ip or (each.at.is_loopback and ip in each.at.network) for each in addresses):
-        raise Failed(f"--bind {bind} is not an address of this host; nothing was changed", SHOW_ADDRESSES)
+        raise Failed(f"--bind {bind} is not an address of this host", SHOW_ADDRESSES, unchanged=True)
 
 
 def _addresses_on(
@@ -151,7 +151,7 @@ def _addresses_on(
     here = [each for each in addresses if each.ifindex in indexes and not each.at.is_loopback]
     if not here:
         what = "has no address" if indexes else "is not an interface of this host"
-        raise Failed(f"--bind {name}: {name} {what}; nothing was changed", SHOW_ADDRESSES)
+        raise Failed(f"--bind {name}: {name} {what}", SHOW_ADDRESSES, unchanged=True)
     return here
 
 

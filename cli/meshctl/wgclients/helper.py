@@ -93,7 +93,7 @@ class ClientNamespaceHelper:
                 return {
                     "problem": os_error_text(error) if isinstance(error, OSError) else type(error).__name__
                 }
-            return {"problem": error.what.replace("; nothing was changed", ""), "hint": error.hint}
+            return {"problem": error.what, "hint": error.hint}
 
 
 def _parse_client_settings(clients: Mapping[str, Any]) -> dict[str, ClientSettings]:

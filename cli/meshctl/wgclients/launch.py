@@ -39,6 +39,6 @@ def start(api_socket: str) -> None:
     while not is_running(api_socket):
         # The helper exits with status 0 if another one was started at the same moment.
         if process.poll() or time.monotonic() > deadline:
-            what = "the helper that serves clients did not start; nothing was changed"
-            raise Failed(what, "to see why, run as root: meshctl client serve")
+            what = "the helper that serves clients did not start"
+            raise Failed(what, "to see why, run as root: meshctl client serve", unchanged=True)
         time.sleep(0.05)

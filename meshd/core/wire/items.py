@@ -131,10 +131,10 @@ def encode_item(item: Item) -> bytes:
     if len(encoded) > ITEM_MAX_BYTES:
         raise BadRequest(
             f"the record would take {len(encoded)} bytes, "
-            f"more than the {ITEM_MAX_BYTES} that can be replicated;"
-            " nothing was changed",
+            f"more than the {ITEM_MAX_BYTES} that can be replicated",
             "use fewer or shorter labels, options, aliases or published ports",
             code="too-large",
+            unchanged=True,
         )
     return encoded
 

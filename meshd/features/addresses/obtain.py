@@ -146,7 +146,7 @@ async def _reserve_any(recipient: AddressRecipient, space: IndexSpace) -> int:
         except Unavailable as error:
             explained = old_version or _with_refusal_cause(cluster, space, error, refusals)
             if tried & grant_requests.timed_out_since(began):
-                raise OwnerTimeout(explained.what, explained.hint) from None
+                raise OwnerTimeout(explained.what, explained.hint, unchanged=explained.unchanged) from None
             raise explained from None
 
 

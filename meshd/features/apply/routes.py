@@ -15,7 +15,7 @@ from meshd.features.apply import tables
 from meshd.features.apply.output import TomlWriter
 from meshd.features.apply.ownership import PIPE, ExtraChoice, ObjectKey, Ownership
 from meshd.features.apply.section import ApplyStage, Difference, ManifestRunState
-from meshd.features.apply.tables import UNCHANGED, TomlTable
+from meshd.features.apply.tables import TomlTable
 from meshd.model import Short
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
@@ -72,7 +72,7 @@ async def _apply_file(
 ) -> Applied:
     """Make the networks, services, clients, DNS records and policy match a file."""
     if body.prune and body.extra == "keep":
-        raise BadRequest(f"--prune cannot be combined with --keep-extra{UNCHANGED}", "omit one of them")
+        raise BadRequest("--prune cannot be combined with --keep-extra", "omit one of them", unchanged=True)
     offline = offline_hosts(cluster, call)
 
     async def start() -> ManifestRunState:
@@ -105,7 +105,7 @@ def _describe_change(change: Difference) -> str:
 def _read(run: ManifestRunState, body: ApplyRequest) -> TomlTable:
     """Have the sections parse a file, and return its top-level table. Raises BadRequest."""
     if len(body.content) > APPLY_FILE_MAX_BYTES:
-        raise BadRequest(f"{body.name} {_TOO_LARGE}{UNCHANGED}")
+        raise BadRequest(f"{body.name} {_TOO_LARGE}", unchanged=True)
     top = tables.read(body.name, body.content)
     if top.text("version", str(FORMAT)) != str(FORMAT):
         raise top.error(f"this version of meshd reads only version = {FORMAT}", "", "version")
@@ -121,8 +121,8 @@ def _read(run: ManifestRunState, body: ApplyRequest) -> TomlTable:
 async def _plan_changes(run: ManifestRunState, top: TomlTable) -> None:
     """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
     if run.prune and not top.values:
-        what = f"{top.source.name}: the file is empty, so --prune would remove everything{UNCHANGED}"
-        raise Conflict(what, f"to do that, write: version = {FORMAT}")
+        what = f"{top.source.name}: the file is empty, so --prune would remove everything"
+        raise Conflict(what, f"to do that, write: version = {FORMAT}", unchanged=True)
     run.ownership.load()
     for section in run.sections:
         await section.fetch()
@@ -169,8 +169,9 @@ async def _execute_changes(run: ManifestRunState) -> None:
         if run.rollout.is_complete():  # otherwise the next run must ask about the removals again
             await run.rollout.commit(run.ownership.records_after_changes())
     except MeshdError as error:
-        error.what = f"{error.cause}; the file may have been applied in part"
+        error.what = f"{error.what}; the file may have been applied in part"
         error.partial = True
+        error.unchanged = False
         again = "apply the file again to finish; --dry-run shows what is left"
         error.hint = f"{error.hint}; then {again}" if error.hint else again
         raise

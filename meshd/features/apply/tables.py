@@ -12,7 +12,6 @@ from meshd import toml
 from meshd.errors import BadRequest, ConfigError, Conflict, MeshdError, Unavailable
 from meshd.features.apply.lines import Place, format_key_path, index_line_numbers, line_of
 
-UNCHANGED = "; nothing was changed"
 # For the keys whose values are lists or tables in the files of Compose and Kubernetes.
 _EXAMPLES = {
     "check": '"http:8000:/ready timeout=5s"',
@@ -46,8 +45,10 @@ class SourceFile:
             yield
         except MeshdError as error:
             form = next((each for each in (Conflict, Unavailable) if isinstance(error, each)), BadRequest)
-            what = f"{self.where(place)}: {error.cause}{UNCHANGED}"
-            raise form(what, error.hint, code=None if form is BadRequest else error.code) from None
+            what = f"{self.where(place)}: {error.what}"
+            raise form(
+                what, error.hint, code=None if form is BadRequest else error.code, unchanged=True
+            ) from None
 
 
 def read(name: str, content: bytes) -> "TomlTable":
@@ -56,9 +57,9 @@ def read(name: str, content: bytes) -> "TomlTable":
         source = SourceFile(name, texts.decode(content))
         return TomlTable(source, (), toml.parse(source.text, name))
     except ValueError as error:
-        raise BadRequest(f"{name}: {error}{UNCHANGED}", "save the file as UTF-8") from None
+        raise BadRequest(f"{name}: {error}", "save the file as UTF-8", unchanged=True) from None
     except ConfigError as error:
-        raise BadRequest(error.what + UNCHANGED, error.hint) from None
+        raise BadRequest(error.what, error.hint, unchanged=True) from None
 
 
 class TomlTable:
@@ -73,7 +74,7 @@ class TomlTable:
 
     def error(self, what: str, hint: str = "", *keys: str | int) -> BadRequest:
         """Build an error about this TOML table or, if ``keys`` are given, about the value at that path."""
-        return BadRequest(f"{self.source.where((*self.place, *keys))}: {what}{UNCHANGED}", hint)
+        return BadRequest(f"{self.source.where((*self.place, *keys))}: {what}", hint, unchanged=True)
 
     def check_keys(self, *known: str, required: tuple[str, ...] = ()) -> None:
         """Raise BadRequest if this TOML table has a key that is not in ``known``, or lacks a required key."""

@@ -87,10 +87,10 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
         maker = await trio.to_thread.run_sync(managers.manager_creating_bridge, request.name)
         if maker is not None:
             raise Conflict(
-                f"{maker.program} is configured to create bridge {request.name} ({maker.file}); "
-                "nothing was changed",
+                f"{maker.program} is configured to create bridge {request.name} ({maker.file})",
                 "let that program create it, or choose another name; "
                 "network create --parent can use the bridge as it is",
+                unchanged=True,
             )
         bridge_id = cluster.entropy(ID_BYTES)
         bridge = Bridge(request.name, names.lan_bridge_mac(bridge_id), cluster.clock.wall_ms())
@@ -175,14 +175,16 @@ async def remove(cluster: Cluster, name: str) -> None:
             hint = f"ip link set {quote(ports[0])} nomaster"
             if own:
                 hint = f"meshctl bridge port rm {quote(name)} {quote(own)}"
-            raise Conflict(f"bridge {name} has ports: {', '.join(ports)}; nothing was changed", hint)
+            raise Conflict(f"bridge {name} has ports: {', '.join(ports)}", hint, unchanged=True)
         if using := await lan.networks_on_parent(cluster, name):
-            what = f"bridge {name} is the parent of endpoints of {', '.join(using)}; nothing was changed"
-            raise Conflict(what, "detach them first")
+            what = f"bridge {name} is the parent of endpoints of {', '.join(using)}"
+            raise Conflict(what, "detach them first", unchanged=True)
         dependent = cluster.kernel.bridging.dependent
         if not nic.missing and (upper := await cluster.reconciler.in_kernel_thread(dependent, nic.index)):
-            what = f"bridge {name} is the parent of {upper}; nothing was changed"
-            raise Conflict(what, "remove that device first: it would be deleted with the bridge")
+            what = f"bridge {name} is the parent of {upper}"
+            raise Conflict(
+                what, "remove that device first: it would be deleted with the bridge", unchanged=True
+            )
         await forget(cluster.writer, bridge_id)
         await cluster.reconciler.settled()
         for op, error in cluster.reconciler.failures().items():

@@ -114,7 +114,7 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
             return AddedPort(await current_state(cluster, bridge_id), (), new=False)
         if len(bridge.ports) >= PORTS_MAX:
             what = f"bridge {bridge.name} already has the maximum of {PORTS_MAX} interfaces"
-            raise Conflict(f"{what}; nothing was changed", "remove one, or use another bridge")
+            raise Conflict(what, "remove one, or use another bridge", unchanged=True)
         device = await read_nic(cluster, bridge.name)
         await _check_may_join(cluster, nic, device)
         owner = await _manager_of(nic, device)
@@ -149,8 +149,9 @@ async def _check_may_join(cluster: Cluster, nic: Nic, device: Nic) -> None:
     if waiting is not None:
         raise Conflict(
             f"{waiting.port.name} in {waiting.bridge.name} is not confirmed yet, and will be rolled back in "
-            f"{max(0, waiting.left_s):.0f} s; nothing was changed",
+            f"{max(0, waiting.left_s):.0f} s",
             "meshctl bridge confirm, or wait",
+            unchanged=True,
         )
     if using := await lan.networks_on_parent(cluster, nic.name):
         what = (
@@ -160,13 +161,13 @@ async def _check_may_join(cluster: Cluster, nic: Nic, device: Nic) -> None:
         hint = shell.recreate_advice(using[0], f'set `parent = "{device.name}"`')
         if using[1:]:
             hint += f"; do the same for {', '.join(using[1:])}"
-        raise Conflict(f"{what}; nothing was changed", hint)
+        raise Conflict(what, hint, unchanged=True)
     in_kernel_thread = cluster.reconciler.in_kernel_thread
     sharing = cluster.kernel.bridging.macvlans_and_ipvlans
     above = [] if nic.missing else await in_kernel_thread(sharing, nic.index)
     rules.check_nic_can_be_port(nic, device.name, [*map(str, above)])
     if device.missing:
-        raise Unavailable(f"bridge {device.name} is being recreated; nothing was changed", "try again")
+        raise Unavailable(f"bridge {device.name} is being recreated", "try again", unchanged=True)
 
 
 async def _find_bridge(cluster: Cluster, name: str, interface: str, *, adding: bool) -> tuple[bytes, Bridge]:
@@ -192,7 +193,7 @@ async def _find_bridge(cluster: Cluster, name: str, interface: str, *, adding: b
 
 def _conflict_error(what: str, remedy: Sequence[str]) -> Conflict:
     """Build a Conflict. ``remedy[0]`` is its hint; the rest are commands or configuration lines to copy."""
-    return Conflict(what, remedy[0], lines=remedy[1:])
+    return Conflict(what, remedy[0], lines=remedy[1:], unchanged=True)
 
 
 async def _manager_of(nic: Nic, device: Nic) -> advice.InterfaceManager | None:
@@ -205,16 +206,14 @@ async def _manager_of(nic: Nic, device: Nic) -> advice.InterfaceManager | None:
     if owner is not None and owner.watches:
         would = f"watches {nic.name}, and would reconfigure it once it leaves {device.name}"
         remedy = advice.unmanage_commands(owner, device.name, nic.name)
-        raise _conflict_error(f"{owner.program} {would}; nothing was changed", remedy)
+        raise _conflict_error(f"{owner.program} {would}", remedy)
     if owner is not None and owner.program in advice.KEEPS_AT_IT:
-        what = (
-            f"{advice.describe_manager(owner, nic.name)} and would undo meshd's changes; nothing was changed"
-        )
+        what = f"{advice.describe_manager(owner, nic.name)} and would undo meshd's changes"
         raise _conflict_error(
             what, advice.create_bridge_instructions(owner, device.name, nic.name, text_mac(nic.mac))
         )
     if other is not None and other.program in advice.KEEPS_AT_IT and not other.watches:
-        what = f"{advice.describe_manager(other, device.name)} too; nothing was changed"
+        what = f"{advice.describe_manager(other, device.name)} too"
         raise _conflict_error(what, advice.unmanage_commands(other, device.name))
     return owner
 
@@ -233,16 +232,17 @@ async def _port(cluster: Cluster, nic: Nic, device: Nic, confirm_within_s: float
     before = await device_configuration(cluster, device.index)
     if not nic_config.fits:
         raise Conflict(
-            f"{nic.name} has {nic_config.count} addresses and routes, too many to move in one step; "
-            "nothing was changed",
+            f"{nic.name} has {nic_config.count} addresses and routes, too many to move in one step",
             "if a routing daemon installed the routes, withdraw them first: "
             "it will reinstall them on the bridge",
+            unchanged=True,
         )
     if nic_config.advertised and not device.accept_ra:
         raise Conflict(
             f"{nic.name} gets its IPv6 default route or addresses from router advertisements, "
-            f"which {device.name} would ignore, so they would expire; nothing was changed",
+            f"which {device.name} would ignore, so they would expire",
             f"sysctl -w net.ipv6.conf.{quote(device.name)}.accept_ra=2, and the same line in /etc/sysctl.d",
+            unchanged=True,
         )
     now = boottime_ms()
     return BridgePort(
@@ -374,8 +374,9 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
             device = await read_nic(cluster, name)
             if interface in device.ports:
                 raise Conflict(
-                    f"{interface} is a port of {name} that meshd did not add; nothing was changed",
+                    f"{interface} is a port of {name} that meshd did not add",
                     f"ip link set {quote(interface)} nomaster",
+                    unchanged=True,
                 )
             raise NotFound(f"{interface[:64]} is not a port of {name}", "meshctl bridge ls lists them")
         refused = await _remove_port(cluster, bridge_id, port, strict=not port.deadline_ms)

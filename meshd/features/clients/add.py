@@ -28,7 +28,6 @@ from meshd.system.agent.tables import Tables
 
 CLIENTS_MAX = len(CLIENT_PORTS)  # per host
 MTU = 1280  # IPv6's minimum; with WireGuard's headers it fits nearly every mobile and home network
-UNCHANGED = "; nothing was changed"
 
 
 class ClientRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -101,7 +100,7 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
             raise Conflict(f"client {request.name} or its network was removed in the meantime")
         if (served := keeper.served.get(id_, PENDING)).problem:
             raise Unavailable(
-                f"client {request.name} cannot connect: {served.problem}{UNCHANGED}", served.hint
+                f"client {request.name} cannot connect: {served.problem}", served.hint, unchanged=True
             )
     except BaseException:
         with trio.CancelScope(shield=True):
@@ -120,7 +119,7 @@ def parse_key(text: str) -> bytes:
         )  # also rejects keys that yield no shared secret
     except ValueError:
         hint = "it has 44 characters, as printed by: wg pubkey"
-        raise BadRequest(f"public_key: not a WireGuard public key{UNCHANGED}", hint) from None
+        raise BadRequest("public_key: not a WireGuard public key", hint, unchanged=True) from None
     return key
 
 
@@ -128,10 +127,10 @@ def check_supports_clients(facts: Network) -> None:
     """Raise BadRequest unless a network can confine clients."""
     if facts.driver != "overlay":
         what = f"network {facts.name} has the driver {facts.driver}, but clients need an overlay network"
-        raise BadRequest(what + UNCHANGED, "create one with: meshctl network create NAME")
+        raise BadRequest(what, "create one with: meshctl network create NAME", unchanged=True)
     if facts.host_access:
         what = f"hosts have addresses on network {facts.name}, so a client would reach the hosts themselves"
-        raise BadRequest(what + UNCHANGED, "use a network without --host-access and --kubernetes")
+        raise BadRequest(what, "use a network without --host-access and --kubernetes", unchanged=True)
 
 
 def check_hosts_can_refuse(tables: Tables, endpoints: Iterable[Endpoint]) -> None:
@@ -145,8 +144,9 @@ def check_hosts_can_refuse(tables: Tables, endpoints: Iterable[Endpoint]) -> Non
             host = tables.host_name(each.host)
             raise Conflict(
                 f"{host} is attached to network {network}, and its version of meshd cannot share a network "
-                f"with clients{UNCHANGED}",
+                f"with clients",
                 f"upgrade meshd on {host}; or there, run: {shell.meshctl('detach', network, '--host')}",
+                unchanged=True,
             )
 
 
@@ -172,10 +172,10 @@ def _find_identical_client(
                 own_key = base64.b64encode(client.public_key).decode()
                 reprint = f"to print its file without the private key, pass --public-key {own_key}"
                 replace = f"{reprint}; otherwise {replace}"
-            raise Conflict(what + UNCHANGED, replace)
+            raise Conflict(what, replace, unchanged=True)
     for each in listed:
         if (each.network, each.name.lower()) == (network_name, name):
-            raise Conflict(f"{taken} a client {each.name}, on {each.host}{UNCHANGED}", replace)
+            raise Conflict(f"{taken} a client {each.name}, on {each.host}", replace, unchanged=True)
     check_name_unused(
         cluster,
         network_name,
@@ -190,7 +190,7 @@ def check_name_unused(tables: Tables, network: str, name: str, endpoints: Iterab
     for other in endpoints:
         if name.lower() in map(str.lower, (other.name, *other.aliases)):
             what = f"network {network} already has an endpoint {name}, on {tables.host_name(other.host)}"
-            raise Conflict(what + UNCHANGED, "choose another name")
+            raise Conflict(what, "choose another name", unchanged=True)
 
 
 async def choose_port(ctx: ClientContext, asked: int | None) -> int:
@@ -198,7 +198,7 @@ async def choose_port(ctx: ClientContext, asked: int | None) -> int:
     cluster = ctx.cluster
     if len(ctx.table) >= CLIENTS_MAX:
         what = f"this host already has {CLIENTS_MAX} clients, which is the limit"
-        raise Conflict(what + UNCHANGED, "add the client on another host")
+        raise Conflict(what, "add the client on another host", unchanged=True)
     listeners = await cluster.reconciler.in_kernel_thread(cluster.kernel.listeners)
     taken = {each.port for each in listeners if each.protocol == socket.IPPROTO_UDP}
     taken |= {client.port for client in ctx.table.values()}
@@ -208,7 +208,7 @@ async def choose_port(ctx: ClientContext, asked: int | None) -> int:
         if port not in taken and not [*cluster.published.clashing(wanted), *ctx.served.clashing(wanted)]:
             return port
     ports = f"port {asked}" if asked else f"every port from {CLIENT_PORTS[0]} to {CLIENT_PORTS[-1]}"
-    raise Conflict(f"UDP {ports} of this host is in use{UNCHANGED}", "choose another with --port")
+    raise Conflict(f"UDP {ports} of this host is in use", "choose another with --port", unchanged=True)
 
 
 async def _new_client_warnings(ctx: ClientContext, client: Client, network: Network) -> list[str]:

@@ -58,7 +58,7 @@ class FormerNames:
         try:
             lines = (files.read(self._path) or b"").splitlines()
         except StateError as error:
-            log.warning("cannot read the names of stopped containers", error=error.cause)
+            log.warning("cannot read the names of stopped containers", error=error.what)
             lines = []
         for line in lines:
             with contextlib.suppress(msgspec.DecodeError, ValueError):  # a crash may have cut a line short
@@ -135,7 +135,7 @@ class FormerNames:
                 await trio.to_thread.run_sync(write, self._path, text)
             except StateError as error:
                 self._unsaved = None
-                log.warning("cannot save the names of stopped containers", error=error.cause, seldom=True)
+                log.warning("cannot save the names of stopped containers", error=error.what, seldom=True)
 
 
 def _names_of(body: object) -> Iterable[str]:

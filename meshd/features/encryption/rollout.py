@@ -148,8 +148,8 @@ class EncryptionRollout:
             why = "; ".join(each.what for each in obstacles[:PROBLEMS_NAMED])
             if (more := len(obstacles) - PROBLEMS_NAMED) > 0:
                 why += f"; and {more} more"
-            what = f"network {self._network(id_).name} cannot be encrypted: {why}; nothing was changed"
-            raise Unavailable(what, obstacles[0].hint)
+            what = f"network {self._network(id_).name} cannot be encrypted: {why}"
+            raise Unavailable(what, obstacles[0].hint, unchanged=True)
 
     # --- after the change -----------------------------------------------------------------------------------
     async def _collect_confirmations(self, id_: NetworkId) -> list[str]:

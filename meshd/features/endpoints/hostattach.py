@@ -39,8 +39,6 @@ from meshd.model import HOST_NETNS, EndpointId, Item, Network, NetworkId, text_i
 from meshd.system.agent.hooks import OK
 from meshd.system.http.route import CreateResult, RequestContext, Route
 
-UNCHANGED = "; nothing was changed"
-
 
 class HostAttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of POST /v1/host-endpoints. By default, the endpoint has the host's name.
@@ -88,7 +86,7 @@ async def attach_host(ctx: EndpointContext, request: HostAttachRequest) -> Attac
     _check_supports_hosts(facts)
     if request.clients and facts.host_access:
         what = f"--clients has no use on network {facts.name}: with --host-access, it cannot have clients"
-        raise BadRequest(what + UNCHANGED, "omit the option, or use a network without --host-access")
+        raise BadRequest(what, "omit the option, or use a network without --host-access", unchanged=True)
     blocks = await cluster.hooks.host_endpoint_alarms(network.id, facts)
     async with cluster.locks.host_access_lock(network.id):
         mine, _ = hostaccess.find_host_endpoint(cluster, network.id)
@@ -136,15 +134,17 @@ async def _leave_retired_subnet(
 def _refuse_blocks(blocks: Sequence[Alarm]) -> None:
     """Raise Conflict if other firewalls would drop a network's packets once this host is attached."""
     if blocks:
-        what = f"if this host is attached, {'; '.join(each.summary for each in blocks)}{UNCHANGED}"
-        raise Conflict(what, f"to allow that, run: {' && '.join(each.remedy for each in blocks)}")
+        what = f"if this host is attached, {'; '.join(each.summary for each in blocks)}"
+        raise Conflict(
+            what, f"to allow that, run: {' && '.join(each.remedy for each in blocks)}", unchanged=True
+        )
 
 
 def _default_name(ctx: EndpointContext, network: NetworkId) -> str:
     """Return the host's name. Raises Conflict if calls to another endpoint or a service use that name."""
     name = hostaccess.host_endpoint_name(ctx.cluster)
     if clash := _name_clash(ctx, network, name.lower()):
-        raise Conflict(clash + UNCHANGED, "give the host's endpoint another name with --name")
+        raise Conflict(clash, "give the host's endpoint another name with --name", unchanged=True)
     return name
 
 
@@ -176,7 +176,7 @@ def _check_supports_hosts(network: Network) -> None:
         hint = f"{shell.meshctl('endpoint', 'ls', '--network', network.name)} lists them"
     else:
         return
-    raise BadRequest(f"a host cannot be attached to network {network.name}: {problem}{UNCHANGED}", hint)
+    raise BadRequest(f"a host cannot be attached to network {network.name}: {problem}", hint, unchanged=True)
 
 
 async def _attach_host(

@@ -124,7 +124,7 @@ async def _ensure_parent(cluster: Cluster, network: Item) -> ParentInterface:
         # Name the parent's endpoints, so that those of dead containers get released.
         except Conflict as error:
             there = cluster.attachments.on_parent(parent.name) - lost
-            raise InUse(error.what, error.hint, there) from None
+            raise InUse(error.what, error.hint, there, unchanged=error.unchanged) from None
     except BaseException:
         if vlan is not None:
             with trio.CancelScope(shield=True):
@@ -150,7 +150,7 @@ async def _check_ipvlan_mode(cluster: Cluster, facts: Network, parent: ParentInt
 
     if facts.driver == "ipvlan" and (refusal := await _wait_until_gone(conflict)):
         what, hint = refusal
-        raise Conflict(f"{what}; nothing was changed", hint)
+        raise Conflict(what, hint, unchanged=True)
 
 
 async def _wait_until_gone(find: Callable[[], Awaitable[T | None]]) -> T | None:
@@ -276,8 +276,12 @@ async def probe_and_reserve_ips(
                 text=f"in use on the LAN: {told}",
             )
             if wanted:
-                what = f"address in use on the LAN of {parent.name}: {told}; nothing was changed"
-                raise Conflict(what, "choose another --ip, or change the address of the device that uses it")
+                what = f"address in use on the LAN of {parent.name}: {told}"
+                raise Conflict(
+                    what,
+                    "choose another --ip, or change the address of the device that uses it",
+                    unchanged=True,
+                )
             keeper = cluster.entropy(ID_BYTES)
             passed_over.append(keeper)
             cluster.usage.reserve(network.id, allotted.index, keeper)
@@ -287,7 +291,7 @@ async def probe_and_reserve_ips(
             cluster.usage.unreserve(keeper)
     what = f"{STRANGERS_MAX} addresses in a row are in use on the LAN of {parent.name}, most recently {told}"
     hint = "give this network a part of the LAN that nothing else allocates from: --ip-range or --exclude"
-    raise Conflict(f"{what}; nothing was changed", hint)
+    raise Conflict(what, hint, unchanged=True)
 
 
 async def _addresses_in_use(

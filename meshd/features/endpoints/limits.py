@@ -39,7 +39,7 @@ def check_bridge_port_limit(tables: Tables, network: NetworkId, name: str, drive
     if used >= room:
         what = f"network {name} has {used} endpoints on this host, and its bridge has no free port"
         hint = "attach it on another host, or to another network"
-        raise Unavailable(f"{what}: Linux allows {BRIDGE_PORTS_MAX}; nothing was changed", hint)
+        raise Unavailable(f"{what}: Linux allows {BRIDGE_PORTS_MAX}", hint, unchanged=True)
 
 
 def neighbours_needed(tables: Tables) -> dict[int, int]:

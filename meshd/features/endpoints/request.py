@@ -144,8 +144,8 @@ async def check(request: AttachRequest, kind: EndpointKind = EndpointKind.CONTAI
         what = f"ifname: {request.ifname} cannot be an endpoint's interface"
         raise BadRequest(what, "use a name such as eth0")
     if (owner := kind_reserving(request.ifname)) is not kind:
-        what = f"the interface name {request.ifname} is reserved for {owner.value}; nothing was changed"
-        raise BadRequest(what, "use a name such as eth0")
+        what = f"the interface name {request.ifname} is reserved for {owner.value}"
+        raise BadRequest(what, "use a name such as eth0", unchanged=True)
     mac = None if request.mac is None else _parse_mac(request.mac)
     allow = allowed.parse_permissions(",".join(request.allow)) if request.allow else ()
     labels = from_mapping(request.labels)

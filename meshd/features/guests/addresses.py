@@ -141,17 +141,15 @@ class GuestAddresses(IndexedDict[bytes, GuestAddress]):
             last = tuple(ip for ip in last[:1] if is_auto_assignable(layout, index_or_hash(layout, ip)))
         elif not last and min(each.prefix.max_prefixlen // 8 for each in layout.subnets) not in lengths:
             what = f"the restored guest's address on network {layout.name} is unknown, or is another guest's"
-            raise Conflict(f"{what}; nothing was changed", "give its address with --ip, or boot it instead")
+            raise Conflict(what, "give its address with --ip, or boot it instead", unchanged=True)
         if kept := tuple(ip for ip in last if len(ip) not in lengths):
             try:
                 wanted = tuple(sorted(kept + requested, key=len))
                 return ChosenAddresses(await self._allocate(recipient, wanted), True, tuple(warnings))
             except (BadRequest, Conflict, Unavailable) as error:
-                what = f"the guest cannot keep its address {text_ip(kept[0])}: {error.cause}"
+                what = f"the guest cannot keep its address {text_ip(kept[0])}: {error.what}"
                 if restored:
-                    raise Conflict(
-                        f"{what}; nothing was changed", _restore_hint(recipient, kept[0])
-                    ) from None
+                    raise Conflict(what, _restore_hint(recipient, kept[0]), unchanged=True) from None
                 warnings.append(what)
         return ChosenAddresses(await self._allocate(recipient, requested), bool(requested), tuple(warnings))
 

@@ -69,8 +69,8 @@ async def check_request(body: GuestRequest, network: Item) -> CheckedRequest:
     if not may_have_ipv6 and any(":" not in subnet.cidr for subnet in facts.subnets):
         for port in checked.published:
             if port.family == 6:
-                what = f"published: {port}: the guest has no IPv6 address; nothing was changed"
-                raise BadRequest(what, "give it one with --ip, or publish the port on IPv4")
+                what = f"published: {port}: the guest has no IPv6 address"
+                raise BadRequest(what, "give it one with --ip, or publish the port on IPv4", unchanged=True)
     return checked
 
 

@@ -95,7 +95,7 @@ async def _detach_guest(part: LazyPart[GuestContext], call: RequestContext) -> G
         if wanted is not None and networks.endpoint_network_id(cluster, wanted) != guest.network:
             other = cluster.network_name(guest.network)
             remedy = shell.meshctl("detach", other, "--tap", name)
-            raise BadRequest(f"tap {name} is on network {other}; nothing was changed", remedy)
+            raise BadRequest(f"tap {name} is on network {other}", remedy, unchanged=True)
         await ctx.migrations.cancel(index)
         if attached is None:
             return GuestDetachedShape(removed=True, endpoints=[])

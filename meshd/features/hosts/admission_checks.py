@@ -229,5 +229,5 @@ def read_rejoin_token(keyring: Path) -> RejoinToken | None:
         parsed = [seed.parse(text, 0) for text in seeds]
         return RejoinToken(key, [Address(str(ip_address(host)), port) for host, port in parsed])
     except ValueError:
-        what = f"{keyring.with_name('cluster.toml')}: seeds: each must be ADDRESS:PORT; nothing was changed"
-        raise ConfigError(what, "write the file again: meshctl join TOKEN") from None
+        what = f"{keyring.with_name('cluster.toml')}: seeds: each must be ADDRESS:PORT"
+        raise ConfigError(what, "write the file again: meshctl join TOKEN", unchanged=True) from None

@@ -85,8 +85,9 @@ def draft_expulsion(cluster: Cluster, host: str, without: Sequence[str] = ()) ->
     others = {_find_host(cluster, other).id for other in without}
     if not cluster.operator:
         raise Conflict(
-            "this cluster has no operator key, which `expel` needs; nothing was changed",
+            "this cluster has no operator key, which `expel` needs",
             "create one: meshctl key operator",
+            unchanged=True,
         )
     number = records.expulsion_number(cluster.node, member.id)
     text = expulsion_text_to_sign(cluster.cluster_id, member.id, number)
@@ -96,9 +97,7 @@ def draft_expulsion(cluster: Cluster, host: str, without: Sequence[str] = ()) ->
         packed = encode_item(item)
         roll_text = rolls.text_to_sign(cluster.cluster_id, member.id, item.id)
     elif others:
-        raise Conflict(
-            "the cluster is too large to leave hosts out; nothing was changed", "expel them one by one"
-        )
+        raise Conflict("the cluster is too large to leave hosts out", "expel them one by one", unchanged=True)
     listed = staying(cluster, member.id, others)
     accounted = {member.id, *cluster.forgotten, *cluster.store.excluded_hosts}
     accounted.update(bytes.fromhex(each.id) for each in listed)
@@ -140,7 +139,7 @@ async def expel(
     if not verify_signature(
         cluster.operator, signature, expulsion_text_to_sign(cluster.cluster_id, member.id, request.number)
     ):
-        raise BadRequest("this is not the operator's signature for this host; nothing was changed")
+        raise BadRequest("this is not the operator's signature for this host", unchanged=True)
     roll = (
         _decode_signed_host_list(cluster, member.id, request)
         if request.roll or request.roll_signature
@@ -187,7 +186,7 @@ def _decode_signed_host_list(cluster: Cluster, host: HostId, request: ExpelReque
         text = rolls.text_to_sign(cluster.cluster_id, host, rolls.roll_id(roll))
         if verify_signature(cluster.operator, signature, text):
             return msgspec.structs.replace(roll, signature=signature)
-    raise BadRequest("roll: this is not a roll that the operator signed for this host; nothing was changed")
+    raise BadRequest("roll: this is not a roll that the operator signed for this host", unchanged=True)
 
 
 def _find_host(cluster: Cluster, host: str) -> Member:
@@ -200,8 +199,9 @@ def _find_host(cluster: Cluster, host: str) -> Member:
     if len(meant) > 1:
         listed = ", ".join(_describe_member(cluster, cluster.members[each]) for each in meant)
         raise Conflict(
-            f"{host} matches {len(meant)} hosts: {listed}; nothing was changed",
+            f"{host} matches {len(meant)} hosts: {listed}",
             "specify the host by id: meshctl expel ID",
+            unchanged=True,
         )
     if meant[0] == cluster.me:
         raise Conflict("a host cannot expel itself", "meshctl leave, or expel it from another host")

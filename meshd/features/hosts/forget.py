@@ -45,13 +45,12 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
         return member, list_transferred_blocks(cluster, member.id)
     if member.state in ("alive", "suspect"):
         hint = "to remove a running host, run on it: meshctl leave"
-        raise Conflict(f"host {name} is {member.state}; nothing was changed", hint)
+        raise Conflict(f"host {name} is {member.state}", hint, unchanged=True)
     if not request.fenced:
-        message = (
-            f"host {name} may still be running, and other hosts would reuse its addresses; "
-            "nothing was changed"
+        message = f"host {name} may still be running, and other hosts would reuse its addresses"
+        raise BadRequest(
+            message, "make sure that the host is off, then confirm with --fenced", unchanged=True
         )
-        raise BadRequest(message, "make sure that the host is off, then confirm with --fenced")
     at_ms = cluster.clock.wall_ms()
     forgotten = Forgotten(member.facts.name, cluster.bare_name(cluster.me), at_ms)
     record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, cluster.me), forgotten)
@@ -124,5 +123,5 @@ def find_member(tables: Tables, host: str) -> Member:
             if failed
             else "specify the host by id"
         )
-        raise Conflict(f"{host} matches {len(candidates)} hosts: {ids}; nothing was changed", hint)
+        raise Conflict(f"{host} matches {len(candidates)} hosts: {ids}", hint, unchanged=True)
     return candidates[0]

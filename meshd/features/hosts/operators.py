@@ -80,8 +80,9 @@ async def trust_new_key(
     key = bytes.fromhex(request.key)
     if cluster.operator not in (b"", key) and not request.replace:
         raise Conflict(
-            f"this host already trusts another operator key, {cluster.operator.hex()}; nothing was changed",
+            f"this host already trusts another operator key, {cluster.operator.hex()}",
             "if its code is lost: meshctl key operator --replace",
+            unchanged=True,
         )
     again = [*_records_with_new_signatures(cluster, key, request.signatures)]
     await store_trusted_key(cluster, own_record, key, *map(bytes.fromhex, request.former))
@@ -104,10 +105,10 @@ def _records_with_new_signatures(cluster: Cluster, key: bytes, signatures: dict[
     by_id = {text_id(item.id): (item, text) for item, text in known}
     for id_, signature in signatures.items():
         if id_ not in by_id:
-            raise BadRequest(f"signatures: {id_[:64]!r} was not expelled; nothing was changed")
+            raise BadRequest(f"signatures: {id_[:64]!r} was not expelled", unchanged=True)
         item, text = by_id[id_]
         if not verify_signature(key, bytes.fromhex(signature), text):
-            raise BadRequest(f"signatures: the signature for {id_} is not valid; nothing was changed")
+            raise BadRequest(f"signatures: the signature for {id_} is not valid", unchanged=True)
         yield expulsion.with_new_signature(item, bytes.fromhex(signature), cluster.clock.wall_ms())
 
 

@@ -34,7 +34,7 @@ class OwnRecordPublisher:
         ``draining`` is None, the current value is kept. Raises Unavailable on a disk error.
         """
         if facts is None:
-            raise Unavailable("meshd is still starting; nothing was changed", "try again in a moment")
+            raise Unavailable("meshd is still starting", "try again in a moment", unchanged=True)
         cluster = self._cluster
         held = cluster.store.get(Kind.HOST, cluster.me)
         floor = max(facts.floor, cluster.store.floor(cluster.me))

@@ -61,8 +61,7 @@ class KeyringFile:
             try:
                 await trio.to_thread.run_sync(self._write, copy, format_keyring(ring))
             except StateError as error:
-                what = error.cause
-                raise Unavailable(f"the ring key cannot be saved: {what}", error.hint) from None
+                raise Unavailable(f"the ring key cannot be saved: {error.what}", error.hint) from None
             self._saved = ring
 
     def _write(self, copy: RunDirStateCopy, text: str) -> None:
@@ -127,10 +126,10 @@ def check_up_to_date(node: Node) -> None:
     """Raise Unavailable if this host has heard of an expulsion, but lacks some of the related records."""
     if not node.ring.can_create_key(node.authority):
         raise Unavailable(
-            "this host has not received all records of the latest expulsion yet, or is not admitted; "
-            "nothing was changed",
+            "this host has not received all records of the latest expulsion yet, or is not admitted",
             "try again in a few seconds; if the host that ran `meshctl expel` is lost, "
             "repeat that command here",
+            unchanged=True,
         )
 
 
@@ -146,8 +145,9 @@ def check_members_can_rotate(cluster: Cluster, without: Collection[HostId] = ())
     if keyless:
         raise Conflict(
             f"{text_first(keyless, NAMED_MAX)} ran a version that cannot receive a new key, "
-            "and would be left out; nothing was changed",
+            "and would be left out",
             "upgrade meshd there, or continue without those hosts: --leave-out",
+            unchanged=True,
         )
     expelled = without or cluster.node.authority.expelled
     if expelled and (
@@ -155,9 +155,10 @@ def check_members_can_rotate(cluster: Cluster, without: Collection[HostId] = ())
     ):
         raise Conflict(
             f"{text_first(distrusting, NAMED_MAX)}: a different operator key is trusted there, "
-            "so a new ring key would be rejected; nothing was changed",
+            "so a new ring key would be rejected",
             f"on each of those hosts: meshctl key trust {cluster.operator.hex()}; or continue without them: "
             "--leave-out",
+            unchanged=True,
         )
 
 

@@ -68,7 +68,7 @@ async def _reload(
     try:
         return await reload(cluster, seeds, own_address, expiry)
     except ConfigError as error:
-        raise ConfigError(f"{error.what}; nothing was changed", error.hint) from None
+        raise ConfigError(error.what, error.hint, unchanged=True) from None
 
 
 async def _drain(

@@ -144,6 +144,6 @@ def lost_fields_from_request(cluster: Cluster, item: Item, request: NetworkReque
             "with different settings: "
             f"{'; '.join(differing.values())}"
         )
-        raise Conflict(f"{what}; nothing was changed", "request the same settings, or choose another subnet")
+        raise Conflict(what, "request the same settings, or choose another subnet", unchanged=True)
     AddressLayout.build(item.id, named)
     return told

@@ -58,9 +58,9 @@ def check_host_allowed(tables: Tables, network: Network) -> None:
     if facts is not None and encrypted.excludes_host(network, facts):
         raise Conflict(
             f"network {network.name} is not encrypted, and {facts.name} has the public address "
-            f"{text_ip(facts.vtep)}, so its traffic would cross the internet in clear text; "
-            "nothing was changed",
+            f"{text_ip(facts.vtep)}, so its traffic would cross the internet in clear text",
             f"{CHOOSE}: {encrypted.update_command(network)}",
+            unchanged=True,
         )
 
 

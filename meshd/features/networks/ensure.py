@@ -68,9 +68,9 @@ async def ensure_network(
     differing = {} if new else differences(network, request)
     if differing:
         listed = "; ".join(differing.values())
-        what = f"network {request.name} already exists with different settings: {listed}; nothing was changed"
+        what = f"network {request.name} already exists with different settings: {listed}"
         hint = f"choose another name, or use the existing network: id {there.id.hex()}"
-        raise Conflict(what, encryption_hint(network, request) or hint)
+        raise Conflict(what, encryption_hint(network, request) or hint, unchanged=True)
     if request.options.get(encrypted.OPTION) == "no" and encrypted.is_plain_by_default(network):
         await accept_clear_text(cluster, there)
         there = networks.get_live_network(cluster, there.id)

@@ -115,8 +115,9 @@ class GrantRequests:
             owner,
             lambda number: BlockAsk(number, network, size, exact, start),
             Unavailable(
-                f"host {name} owns the addresses and does not answer; nothing was changed",
+                f"host {name} owns the addresses and does not answer",
                 f"wait until {name} is back, or choose an address without --ip",
+                unchanged=True,
             ),
             lambda why: TransferRefusal(owner, name, why),
             [*map(record_message, proof)],
@@ -187,7 +188,7 @@ class GrantRequests:
                         answer = await receive.receive()
         except trio.TooSlowError:
             self._timed_out_at[host] = trio.current_time()
-            raise OwnerTimeout(silent.what, silent.hint) from None
+            raise OwnerTimeout(silent.what, silent.hint, unchanged=silent.unchanged) from None
         finally:
             del self._open[request]
         if answer.refusal:

@@ -32,6 +32,6 @@ async def check_obstacles(cluster: Cluster, id_: NetworkId, after: Network) -> l
         for each in answers[host]:
             what = f"on {cluster.host_name(host)}, {each.what}"
             if each.blocks:
-                raise Conflict(f"{what}; nothing was changed", each.hint)
+                raise Conflict(what, each.hint, unchanged=True)
             warnings.append(f"{what}; {each.hint}")
     return warnings

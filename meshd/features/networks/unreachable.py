@@ -106,7 +106,7 @@ class UnreachableRoutes:
                 await trio.to_thread.run_sync(_write_batch_file, path, routes, self._metric)
             except StateError as error:
                 self._save_failed = True
-                log.warning("cannot save encrypted networks' routes", error=error.cause, seldom=True)
+                log.warning("cannot save encrypted networks' routes", error=error.what, seldom=True)
 
 
 def _write_batch_file(path: Path, routes: frozenset[Entry], metric: int) -> None:

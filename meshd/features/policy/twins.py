@@ -95,7 +95,7 @@ def why_unmergeable(
             if other is not None and spec.settings_of(other) != settings:
                 return f"both have a service {service.name}, with different settings"
     except MeshdError as error:
-        return error.cause
+        return error.what
     if prefix := next(_cidrs_in_only_one_network(policy.rules.values(), twin, keeper), None):
         return f"a rule names {prefix}, which is in a subnet that only one of them has"
     if tables.has_containers(pair.keeper) and _has_old_policy(tables, pair):
@@ -247,7 +247,7 @@ class TwinNetworkMerger:
             try:
                 await self._merge(pair, synced)
             except MeshdError as error:
-                self._back_off(pair.twin, error.cause)
+                self._back_off(pair.twin, error.what)
         late = self._late
         self._late = False
         for pair in {*_twins_with_uncopied_records(cluster)} if late else ():

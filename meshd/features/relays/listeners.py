@@ -31,7 +31,7 @@ class ExtraGossipListeners:
                 sockets = bind_gossip_sockets(address)
             except ConfigError as error:
                 alarm = NOT_LISTENING(
-                    f"some hosts cannot reach this one: {error.cause}",
+                    f"some hosts cannot reach this one: {error.what}",
                     f"stop the program that uses the port; ss -lpn 'sport = :{address.port}' shows it",
                 )
                 continue

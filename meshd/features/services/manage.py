@@ -176,8 +176,9 @@ async def move(ctx: ServiceContext, name: str) -> ServiceWriteResult:
         elif serving_ips(networks.settings_from_record(network), before) != before.ips:
             raise Conflict(
                 f"service {before.name} still answers at its earlier address "
-                f"{text_ip(before.former_ips[0])}, which a further move would end; nothing was changed",
+                f"{text_ip(before.former_ips[0])}, which a further move would end",
                 f"first move the rest of that subnet; see meshctl network inspect {layout.name}",
+                unchanged=True,
             )
         else:
             async with _reserved_address(ctx, network) as (index, grants):
@@ -388,9 +389,9 @@ def newly_published_ports(
                 name = f"{ctx.cluster.networks[other.network].name}/{other.name}"
                 how = "" if own.is_plain_single_port and theirs.is_plain_single_port else f" ({theirs})"
                 raise Conflict(
-                    f"publish: port {shared[0]}/{own.protocol} is published by service {name}{how}; "
-                    "nothing was changed",
+                    f"publish: port {shared[0]}/{own.protocol} is published by service {name}{how}",
                     "choose another host port, or publish each service on an address of its own",
+                    unchanged=True,
                 )
     return added
 
@@ -402,14 +403,15 @@ def _check_named_hosts(
     names = {name for each in wanted for name in each.hosts}
     members = [tables.members[id_] for id_ in tables.remaining()] if names else []
     if unknown := names.difference((each.facts.name for each in members), *(each.hosts for each in had)):
-        what = f"publish: no host is named {min(unknown)}; nothing was changed"
-        raise NotFound(what, "meshctl members lists the hosts")
+        what = f"publish: no host is named {min(unknown)}"
+        raise NotFound(what, "meshctl members lists the hosts", unchanged=True)
     for each in members:
         if each.facts.name in names and "port-hosts" not in each.facts.features:
             raise OldVersion(
                 f"cannot publish a port on chosen hosts: {describe_member(each)} runs an earlier version of "
-                "meshd; nothing was changed",
+                "meshd",
                 "upgrade meshd there",
+                unchanged=True,
             )
 
 

@@ -150,8 +150,7 @@ async def _with_saved_labels(
             return add_request
         labels = await trio.to_thread.run_sync(store.load_labels)
     except StateError as error:
-        cause = error.cause
-        message = f"cannot keep the container's labels, on which its isolation may depend: {cause}"
+        message = f"cannot keep the container's labels, on which its isolation may depend: {error.what}"
         raise CniRefusal(CniErrorCode.AGAIN, message, "repair the disk, or recreate the container") from None
     return msgspec.structs.replace(
         add_request, request=msgspec.structs.replace(add_request.request, labels=labels)

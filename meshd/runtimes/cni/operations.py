@@ -93,7 +93,7 @@ class CniRequestHandler:
             return 0, "", await self.answer(call)
         except MeshdError as refusal:
             code = cni_error_code(refusal)
-            return code, refusal.what, records.encode_error_response(code, refusal.what, refusal.hint)
+            return code, refusal.what, records.encode_error_response(code, str(refusal), refusal.hint)
         except Exception as fault:
             self.log.error("cni request failed", exc_info=fault)
             body = records.encode_error_response(

@@ -103,8 +103,8 @@ class PodEnforcer:
                 raise Conflict(what, "run the pods on a network created with --kubernetes")
             self._cluster.check_bridge_netfilter()
             if on and not self._cluster.bridge_netfilter:
-                what = f"NetworkPolicy cannot be enforced: {NO_BRIDGE_NETFILTER}; nothing was changed"
-                raise Unavailable(what, f"run: {LOAD_MODULE}")
+                what = f"NetworkPolicy cannot be enforced: {NO_BRIDGE_NETFILTER}"
+                raise Unavailable(what, f"run: {LOAD_MODULE}", unchanged=True)
             with trio.CancelScope(shield=True):
                 await self._save_enabled_state(on=on)
                 if on and self.pods is None:
@@ -225,7 +225,7 @@ class PodEnforcer:
         try:
             await trio.to_thread.run_sync(write)
         except StateError as error:
-            raise Unavailable(f"{error.cause}; nothing was changed", error.hint) from None
+            raise Unavailable(error.what, error.hint, unchanged=True) from None
 
     def _start_enforcing(self) -> None:
         entries = self._saved_rules.read()

@@ -60,11 +60,12 @@ class DiskWriter:
             await waiter.done.wait()
         if waiter.error is not None:
             raise Unavailable(
-                f"the state could not be written to disk: {waiter.error.strerror}; nothing was changed",
+                f"the state could not be written to disk: {waiter.error.strerror}",
                 f"free space on, or repair, the file system of {self._journal.directory}",
+                unchanged=True,
             ) from waiter.error
         if not waiter.written:
-            raise Unavailable("this daemon is stopping; nothing was changed", "try again once it is running")
+            raise Unavailable("this daemon is stopping", "try again once it is running", unchanged=True)
 
     def write_later(self, entry: Entry) -> None:
         """Queue a journal entry without waiting for the write. Use it for records that peers can resend.

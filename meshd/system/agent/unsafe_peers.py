@@ -28,8 +28,7 @@ def require_safe_peers(tables: Tables, action: str) -> None:
     """Raise OldVersion if a member is unsafe. ``action`` completes the phrase "cannot ..."."""
     if members := unsafe_members(tables):
         raise OldVersion(
-            f"cannot {action}: {_describe_old_members(members)}; nothing was changed",
-            _upgrade_advice(members),
+            f"cannot {action}: {_describe_old_members(members)}", _upgrade_advice(members), unchanged=True
         )
 
 

@@ -55,7 +55,7 @@ def _field_error(field: str, what: str) -> BadRequest:
     """Build the error for an invalid field. If the value is too long, the error states the limit."""
     if long := re.fullmatch(r"Expected `(\w+)` of length <= (\d+)", what):
         unit, hint = ("characters", "shorten it") if long[1] == "str" else ("entries", "give fewer")
-        return BadRequest(f"{field}: more than {long[2]} {unit}; nothing was changed", hint)
+        return BadRequest(f"{field}: more than {long[2]} {unit}", hint, unchanged=True)
     return BadRequest(f"{field}: {what[:1].lower()}{what[1:]}")
 
 

@@ -54,7 +54,8 @@ class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
     ``lines`` holds commands or file contents that the hint refers to. ``choices`` holds the valid names that
     the hint offers in place of an unknown one. ``reason`` narrows ``code`` down: it is "subnet-overlap" if a
     subnet is taken, and ``host`` then names the host whose route has that subnet, if any. ``partial`` is
-    true if the request may have made changes although it failed.
+    true if the request may have made changes although it failed, and ``unchanged`` if meshd confirms that it
+    has made none.
     """
 
     error: str
@@ -65,13 +66,16 @@ class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
     reason: str = ""
     host: str = ""
     partial: bool = False
+    unchanged: bool = False
 
 
 def error_response(error: MeshdError) -> Response:
     """Build an error response. Each message is collapsed to one line, even if it quotes a kernel or peer."""
     what, hint, *lines = (" ".join(text.split()) for text in (error.what, error.hint, *error.lines))
     headers = (("Allow", ", ".join(error.allowed)),) if isinstance(error, WrongMethod) else ()
-    body = ErrorBody(what, hint, error.code, lines, [*error.choices], partial=error.partial)
+    body = ErrorBody(
+        what, hint, error.code, lines, [*error.choices], partial=error.partial, unchanged=error.unchanged
+    )
     if isinstance(error, SubnetOverlap):
         body = msgspec.structs.replace(body, reason="subnet-overlap", host=error.host)
     return Response(STATUS.get(error.code, 500), msgspec.json.encode(body) + b"\n", headers=headers)

@@ -69,7 +69,7 @@ def offline_hosts(tables: Tables, call: RequestContext) -> set[HostId]:
     try:
         return {host for name in names for host in resolve_host_ids(tables, name)}
     except NotFound as error:
-        raise BadRequest(f"offline: {error.what}; nothing was changed", error.hint) from None
+        raise BadRequest(f"offline: {error.what}", error.hint, unchanged=True) from None
 
 
 class CreateResult(NamedTuple, Generic[T]):

@@ -41,7 +41,7 @@ def as_state_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        what = f"{error.filename or path}: cannot be used: {error.strerror or error}; nothing was started"
+        what = f"{error.filename or path}: cannot be used: {error.strerror or error}"
         raise StateError(what, HINTS.get(error.errno or 0, "")) from None
 
 

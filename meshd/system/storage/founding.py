@@ -70,4 +70,4 @@ def read_cluster_toml(keyring: Path) -> ClusterJoinInfo:
         return msgspec.convert(toml.read(files.read_config_text(path), str(path)), ClusterJoinInfo)
     except msgspec.ValidationError as error:
         hint = "restore it from a backup, or copy it from another host of this cluster"
-        raise ConfigError(f"{path}: {error}; nothing was started", hint) from None
+        raise ConfigError(f"{path}: {error}", hint, unchanged=True) from None

@@ -62,8 +62,9 @@ def lock_state_dir(state_dir: Path) -> int:
     except OSError:
         os.close(fd)
         raise StateError(
-            f"{state_dir}: another meshd is using this state_dir; nothing was changed",
+            f"{state_dir}: another meshd is using this state_dir",
             "stop the other meshd first, or give this one its own state_dir and run_dir",
+            unchanged=True,
         ) from None
     return fd
 
@@ -94,7 +95,7 @@ def load_or_create(
         cloned, secret = True, found.secret  # a clone stays in the original's cluster
         _move_foreign_state_aside(state_dir)
     elif left := [name for name in _STATE if (state_dir / name).exists()]:
-        raise StateError(f"{path}: missing, but {left[0]} exists; nothing was changed", RESTORE)
+        raise StateError(f"{path}: missing, but {left[0]} exists", RESTORE, unchanged=True)
     made = Identity(entropy(ID_BYTES), secret, entropy(KEY_BYTES), cloned=cloned, new=True)
     _write(path, made, machine)
     return made
@@ -192,9 +193,11 @@ def _parse(path: Path, text: bytes) -> tuple[Identity, str]:
     except (ValueError, KeyError, TypeError, RecursionError):
         version = _FORMAT
     if version != _FORMAT:
-        what = f"{path}: written in format {version!r}, this version reads {_FORMAT}; nothing was changed"
-        raise _LaterFormatError(what, "run the version of meshd that wrote it, or a later one")
-    raise StateError(f"{path}: not a valid identity file; nothing was changed", RESTORE)
+        what = f"{path}: written in format {version!r}, this version reads {_FORMAT}"
+        raise _LaterFormatError(
+            what, "run the version of meshd that wrote it, or a later one", unchanged=True
+        )
+    raise StateError(f"{path}: not a valid identity file", RESTORE, unchanged=True)
 
 
 def _move_foreign_state_aside(state_dir: Path) -> None:

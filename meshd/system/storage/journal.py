@@ -250,4 +250,4 @@ def _state_error(path: Path, error: ValueError) -> StateError:
         f"{WITHOUT_STATE}"
     )
     hint = later if isinstance(error, LaterFormatError) else damaged
-    return StateError(f"{path}: {error}; nothing was changed", hint)
+    return StateError(f"{path}: {error}", hint, unchanged=True)

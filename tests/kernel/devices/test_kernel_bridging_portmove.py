@@ -185,7 +185,7 @@ def test_leaving_goes_on_after_refusals_and_returns_them_all(here, host):
 
 def test_a_missing_device_is_named_and_an_unplugged_card_has_left(here, host):
     for move in (replace(MOVE, nic="gone"), replace(MOVE, bridge="gone")):
-        assert refusal(host.join, move) == (errno.ENODEV, "device gone does not exist; nothing was changed")
+        assert refusal(host.join, move) == (errno.ENODEV, "device gone does not exist")
     assert host.leave(replace(MOVE, nic="gone")) == []
     for after in (0, 1):
         here.link.refuse(GETLINK, errno.ENOBUFS, times=1, after=after)

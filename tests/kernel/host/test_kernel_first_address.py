@@ -118,5 +118,5 @@ def test_join_finds_out_whether_it_can_reach_the_tokens_hosts(host, seeds, bind,
         return
     with pytest.raises(Failed) as told:
         host.call(ownaddress.check_seeds_routable, seeds, bind, 7947)
-    assert told.value.what.startswith(what)
+    assert str(told.value).startswith(what)
     assert told.value.hint

@@ -219,7 +219,7 @@ def test_a_port_that_is_in_use(lab1: Lab, tmp_path: Path) -> None:
     status, said = foreground(host, config(tmp_path, host))
     assert status == USAGE
     assert said == [
-        f"error: gossip.port: UDP {host.address}:7947 is in use by another program; nothing was started",
+        f"error: gossip.port: UDP {host.address}:7947 is in use by another program; nothing was changed",
         "hint: stop that program (ss -lpn 'sport = :7947' shows it) or set another [gossip] port",
     ]
 

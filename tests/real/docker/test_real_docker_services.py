@@ -184,7 +184,7 @@ def test_a_label_is_applied_once_the_cause_of_its_failure_is_removed(pair):
     here.host.json("service", "create", "blue", "old", "--port", "81", "--publish", "8090:81")
     here.run("cart1", "blue", "--label", GOOD_LABEL, command=SERVER)
     wait_for("status reports the label", NOTICED_S, lambda: complaints(here))
-    assert "published by service blue/old; nothing was changed; remove the cause" in complaints(here)[0]
+    assert "published by service blue/old; remove the cause" in complaints(here)[0]
     here.host.json("service", "rm", "old")
     cart_answers(here)
 

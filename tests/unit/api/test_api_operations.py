@@ -206,7 +206,8 @@ async def test_a_reload_that_fails_says_that_nothing_was_changed(monkeypatch):
 
     monkeypatch.setattr(host_routes, "reload", broken)
     assert (await Site().ask("POST", "/v1/reload"))[1] == {
-        "error": "wrong; nothing was changed",
+        "error": "wrong",
+        "unchanged": True,
         "hint": "mend it",
         "code": "config",
     }

@@ -66,9 +66,7 @@ def make_plan(
     )
     require_known_names("the placement", "host", placement.all_hosts(), before.hosts)
     if why := before.silent().get(me):
-        raise Failed(
-            f"{why}; nothing was changed", "check the unit: systemctl status meshd-docker-names.socket"
-        )
+        raise Failed(why, "check the unit: systemctl status meshd-docker-names.socket", unchanged=True)
     images = {
         name: inspect("image", project.image(name))
         for name in project.services
@@ -105,9 +103,7 @@ def make_plan(
         dropped=dropped,
     )
     if both := plan.copied & plan.abandoned:
-        raise Failed(
-            f"--copied and --abandon both name {format_names(both)}; nothing was changed", "choose one"
-        )
+        raise Failed(f"--copied and --abandon both name {format_names(both)}", "choose one", unchanged=True)
     networks.check_shared_bridges(client, project, placement, before)
     on_lan = [
         key for key, config in project.networks.items() if _network_driver(config) in networks.LAN_DRIVERS
@@ -157,14 +153,15 @@ def _check_docker_accepts_plan(plan: Plan) -> None:
             raise Failed(
                 f"Docker's network {network.name} must be replaced, "
                 f"but {format_names(elsewhere)} may still use "
-                "its subnet; nothing was changed",
+                "its subnet",
                 "run docker compose down there, which keeps named volumes, and repeat this command",
+                unchanged=True,
             )
         if network.outdated and (others := {*dockercli.containers_on_network(network.outdated, None)} - own):
             raise Failed(
-                f"Docker's network {network.name} must be replaced, but {format_names(others)} is on it too; "
-                "nothing was changed",
+                f"Docker's network {network.name} must be replaced, but {format_names(others)} is on it too",
                 f"remove each such container, or run: docker network disconnect {network.name} CONTAINER",
+                unchanged=True,
             )
     used = {
         "network": [
@@ -180,7 +177,7 @@ def _check_docker_accepts_plan(plan: Plan) -> None:
         for name in (each["name"] for each in configs if each.get("external")):
             if not inspect(kind, name):
                 create = f"{'meshctl' if kind == 'network' else 'docker'} {kind} create {name}"
-                raise Failed(f"this host lacks the external {kind} {name}; nothing was changed", create)
+                raise Failed(f"this host lacks the external {kind} {name}", create, unchanged=True)
 
 
 def _check_secret_files(plan: Plan) -> None:
@@ -190,9 +187,7 @@ def _check_secret_files(plan: Plan) -> None:
             for each in plan.project.services[name].get(kind, ()):
                 path = declared.get(each["source"], {}).get("file", "").replace("$$", "$")
                 if path and path not in plan.incoming and not exists(path):
-                    raise Failed(
-                        f"this host lacks the file {path} of {name}; nothing was changed", "copy it here"
-                    )
+                    raise Failed(f"this host lacks the file {path} of {name}", "copy it here", unchanged=True)
 
 
 def _check_mounts(plan: Plan, declared: Set[str]) -> None:

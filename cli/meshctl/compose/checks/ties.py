@@ -127,7 +127,7 @@ def check_placement(
             "only for code, configuration, a cache or storage that the hosts share, never for a database, "
             f"you can set: per_host = {names}"
         )
-    raise Failed(f"{first}; nothing was changed", "\n".join(hints))
+    raise Failed(first, "\n".join(hints), unchanged=True)
 
 
 def _describe_violation(tie: ColocationConstraint, hosts: Hosts) -> str:

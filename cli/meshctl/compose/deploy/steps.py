@@ -133,8 +133,8 @@ def _check_compose_knows_the_keys(session: Session) -> None:
         command.output("config", "--no-consistency", text=json.dumps({"services": session.project.services}))
     except Failed as error:
         if "not allowed" in error.what:  # other errors may be due to files that have yet to be copied
-            what = f"Compose {version} cannot run the project: {error.what}; nothing was changed"
-            raise Failed(what, "upgrade Compose on that host") from None
+            what = f"Compose {version} cannot run the project: {error.what}"
+            raise Failed(what, "upgrade Compose on that host", unchanged=True) from None
 
 
 @operation
@@ -163,6 +163,7 @@ def prepare_host(session: Session, remembered: Record) -> None:
 @operation
 def prepare_to_leave(session: Session, remembered: Record) -> None:
     """Keep plain Compose from starting the services that this host gives up."""
+    session.is_deploying = True
     session.rollout.prepare_to_leave(remembered)
 
 

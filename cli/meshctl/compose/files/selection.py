@@ -63,7 +63,7 @@ class Selection(NamedTuple):
             name = last if manifest.read_base(last, folder).deployment else None  # a copy has the loader too
         name = name or self.locate()[0].read().name
         if not re.fullmatch("[a-z0-9][a-z0-9_-]*", name):
-            raise Failed(f"{name} is not a valid project name; nothing was changed", "see docker compose ls")
+            raise Failed(f"{name} is not a valid project name", "see docker compose ls", unchanged=True)
         return name
 
 
@@ -71,5 +71,5 @@ def host_name(invocation: Invocation, *, changing: bool) -> str:
     """Return this host's name. Raises Failed if a command that is ``changing`` something lacks root."""
     name = str(invocation.client.get("status")["host"]["name"])
     if changing and os.geteuid():
-        raise Failed("this command needs root; nothing was changed", "run it with sudo")
+        raise Failed("this command needs root", "run it with sudo", unchanged=True)
     return name

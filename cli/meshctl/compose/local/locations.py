@@ -71,8 +71,9 @@ def forget(client: Client, project: str, services: Sequence[str]) -> list[str]:
             each["name"] for name in names for each in now.containers(host, name) if each["meshd"]
         }:
             raise Failed(
-                f"{format_names(running)} still runs on {host}; nothing was changed",
+                f"{format_names(running)} still runs on {host}",
                 "remove the container, or run meshctl compose down there",
+                unchanged=True,
             )
     for name in names:
         client.delete("compose", project, service=name)

@@ -100,9 +100,9 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
                 continue
             if placement.encrypted and "encrypted" not in existing["options"]:
                 raise Failed(
-                    f"the placement asks for encryption, which the external network {name} lacks; "
-                    "nothing was changed",
+                    f"the placement asks for encryption, which the external network {name} lacks",
                     f"run meshctl network update {existing['name']} --encrypted, or remove the setting",
+                    unchanged=True,
                 )
             if exposed := _unreserved_fixed_addresses(existing, fixed):
                 warn(
@@ -114,7 +114,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
                 request = build_network_request(config, fixed, encrypted=placement.encrypted)
             except ValueError as error:
                 hint = "change the network in an override file of your own"
-                raise Failed(f"network {key}: {error}; nothing was changed", hint) from None
+                raise Failed(f"network {key}: {error}", hint, unchanged=True) from None
             request["labels"][PROJECT_LABEL] = project.name
             if existing := find_cluster_network(client, request["name"]):
                 _check_existing_network(client, existing, request, fixed)
@@ -137,8 +137,9 @@ def _check_hosts_may_use(network: Network, hosts: set[str]) -> None:
         name = network.existing["name"]
         raise Failed(
             f"network {name} is not encrypted, so it would send clear text to the public address of "
-            f"{format_names(excluded)}; nothing was changed",
+            f"{format_names(excluded)}",
             f"run meshctl network update {name} --encrypted, or accept clear text with --no-encrypted",
+            unchanged=True,
         )
 
 
@@ -208,8 +209,9 @@ def check_shared_bridges(client: Client, project: Project, placement: Placement,
         ]
         raise Failed(
             f"the external network {name} is a local bridge on {format_names(bridged)}, so its containers "
-            "cannot reach those on other hosts; nothing was changed",
+            "cannot reach those on other hosts",
             "\n".join(steps),
+            unchanged=True,
         )
 
 
@@ -268,8 +270,10 @@ def _unreserved_fixed_addresses(existing: Record, fixed: list[str]) -> list[str]
 
 def _check_existing_network(client: Client, existing: Record, request: Record, fixed: list[str]) -> None:
     if request["options"].get("encrypted") == "no" and "encrypted" in existing["options"]:
-        what = f"network {existing['name']} is encrypted, which cannot be undone; nothing was changed"
-        raise Failed(what, "remove the setting `encrypted` from the placement and from driver_opts")
+        what = f"network {existing['name']} is encrypted, which cannot be undone"
+        raise Failed(
+            what, "remove the setting `encrypted` from the placement and from driver_opts", unchanged=True
+        )
     request = request | {"options": {}}  # ``ensure`` updates the encryption
     settings = ["driver", "exclude", "internal", "mtu"]
     differing = network_differences(client, request, settings)
@@ -288,6 +292,6 @@ def _check_existing_network(client: Client, existing: Record, request: Record, f
             _, advice = client.post("compose", "subnets", existing["name"], body=request)
             if advice["command"]:
                 hint = f"move the network while it is in use: {advice['command']}\n{AFTER_MOVE}"
-                raise Failed(f"{what}; nothing was changed", hint)
+                raise Failed(what, hint, unchanged=True)
         rm = f"if the network is still there after that: meshctl network rm {existing['name']}"
-        raise Failed(f"{what}; nothing was changed", f"{RECREATE}\n{rm}")
+        raise Failed(what, f"{RECREATE}\n{rm}", unchanged=True)

@@ -45,19 +45,23 @@ def read(path: Path, me: str) -> Placement:
         document = tomllib.loads(path.read_bytes().decode("utf-8-sig"))
         placement = msgspec.convert(document, Placement)
     except OSError as error:
-        what = f"{path} cannot be read: {os_error_text(error)}; nothing was changed"
-        raise Failed(what, f"write it in this form:\n{example}") from None
+        what = f"{path} cannot be read: {os_error_text(error)}"
+        raise Failed(what, f"write it in this form:\n{example}", unchanged=True) from None
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         why = "it is not UTF-8 text" if isinstance(error, UnicodeError) else str(error).replace("$.", "")
         hint = f"default and the other settings come before [services] and all tables, as in:\n{example}"
-        raise Failed(f"{path} is invalid: {why}; nothing was changed", hint) from None
+        raise Failed(f"{path} is invalid: {why}", hint, unchanged=True) from None
     for service in placement.services:
         if not placement.hosts(service):
-            raise Failed(f"{path} gives {service} no host; nothing was changed", "name at least one host")
+            raise Failed(f"{path} gives {service} no host", "name at least one host", unchanged=True)
     for host, destination in placement.ssh.items():
         if not DESTINATION.fullmatch(destination):
-            what = f"{path} has an invalid ssh destination for {host}; nothing was changed"
-            raise Failed(what, "write [USER@]HOST or ssh://[USER@]HOST:PORT; options belong in ~/.ssh/config")
+            what = f"{path} has an invalid ssh destination for {host}"
+            raise Failed(
+                what,
+                "write [USER@]HOST or ssh://[USER@]HOST:PORT; options belong in ~/.ssh/config",
+                unchanged=True,
+            )
     return placement
 
 
@@ -74,7 +78,7 @@ def require_known_names(where: str, kind: str, given: Iterable[str], known: Coll
             hint = f"move the setting {unknown[0]} to the top of the file"
         elif meant := closest_match(unknown[0], [*known]):
             hint = f"did you mean {meant}?\n{hint}"
-        raise Failed(f"{where} names an unknown {kind}: {format_names(unknown)}; nothing was changed", hint)
+        raise Failed(f"{where} names an unknown {kind}: {format_names(unknown)}", hint, unchanged=True)
 
 
 def services_table_lines(default: str, hosts: Mapping[str, frozenset[str]]) -> list[str]:

@@ -69,9 +69,19 @@ class Terminal:
                 with open(TERMINAL, "rb"):
                     self._password = getpass.getpass(f"password for sudo on {host}: ")
             except (OSError, EOFError):
-                what = f"sudo on {host} needs a password; nothing was changed"
-                raise Failed(what, "run the command in a terminal, or allow meshctl with NOPASSWD") from None
+                what = f"sudo on {host} needs a password"
+                raise Failed(
+                    what, "run the command in a terminal, or allow meshctl with NOPASSWD", unchanged=True
+                ) from None
         return self._password
+
+
+class WorkerError(Failed):
+    """An operation failed on a host. ``reason`` is the worker's message, without the host's name."""
+
+    def __init__(self, host: str, reason: str, hint: str) -> None:
+        super().__init__(f"{host}: {reason}", hint)
+        self.reason = reason
 
 
 class Connection:
@@ -128,8 +138,9 @@ class Connection:
         if (protocol := greeting.removeprefix(session.GREETING)) != session.PROTOCOL:
             raise Failed(
                 f"meshctl on {self.name} is incompatible with this one: it has deployment protocol "
-                f"{protocol}, not {session.PROTOCOL}; nothing was changed",
+                f"{protocol}, not {session.PROTOCOL}",
                 UPGRADE,
+                unchanged=True,
             )
         while self._replies.readline() not in (f"{greeting}\n".encode(), b""):
             continue  # the output of a login script
@@ -185,15 +196,15 @@ class Connection:
             self.show(each)
         status = self._process.wait()
         if status == EXIT_USAGE:  # 0.2.1987 and earlier have no worker
-            raise Failed(f"meshctl on {self.name} is too old for this command; nothing was changed", UPGRADE)
+            raise Failed(f"meshctl on {self.name} is too old for this command", UPGRADE, unchanged=True)
         if status == EXIT_UNREACHABLE:
-            raise Unreachable(f"meshd does not answer on {self.name}; nothing was changed")
+            raise Unreachable(f"meshd does not answer on {self.name}", unchanged=True)
         what = (
             "cannot be reached by ssh, or refuses the login"
             if status == SSH_FAILED
             else "cannot run meshctl as root"
         )
-        raise Failed(f"{self.name} {what}; nothing was changed", self._hint)
+        raise Failed(f"{self.name} {what}", self._hint, unchanged=True)
 
     def _relay_output(self) -> None:
         has_started = False
@@ -230,8 +241,7 @@ class Connection:
         except (EOFError, ValueError):
             raise Failed(f"the connection to {self.name} was lost") from None
         if kind == session.ERROR:
-            what, hint = body
-            raise Failed(f"{self.name}: {what}", hint)
+            raise WorkerError(self.name, *body)
         return kind, body
 
 
@@ -265,19 +275,18 @@ def check_on_each(connections: Iterable[Connection], check: Callable[[Connection
 
     A refusal that all hosts give is about the project, so it does not get a host's name.
     """
-    refusals: dict[str, Failed] = {}
+    refusals: dict[str, WorkerError] = {}
 
     def run(connection: Connection) -> Any:
         try:
             return check(connection)
-        except Failed as error:
+        except WorkerError as error:
             refusals[connection.name] = error
 
     results = on_each(connections, run)
     if not refusals:
         return results
     first = refusals[min(refusals)]
-    reason, *others = {error.what.removeprefix(f"{host}: ") for host, error in refusals.items()}
-    if others or len(refusals) < len(results) or "this host" in reason:
+    if len(refusals) < len(results) or any(each.reason != first.reason for each in refusals.values()):
         raise first
-    raise Failed(reason, first.hint)
+    raise Failed(first.reason, first.hint)

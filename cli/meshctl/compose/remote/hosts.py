@@ -180,7 +180,7 @@ def _warning_of_failure(is_optional: bool) -> Iterator[None]:
     except CommandError as error:
         if not is_optional:
             raise
-        warn(error.what.removesuffix("; nothing was changed"))
+        warn(error.what)
 
 
 def _check_identity(connection: Connection, member_id: str) -> None:
@@ -188,8 +188,9 @@ def _check_identity(connection: Connection, member_id: str) -> None:
     if found_id != member_id:
         other = "another machine of that name" if name == connection.name else name
         raise Failed(
-            f"the ssh destination of {connection.name} leads to {other}; nothing was changed",
+            f"the ssh destination of {connection.name} leads to {other}",
             "correct it under [ssh] in the placement, or in your ssh configuration",
+            unchanged=True,
         )
 
 

@@ -18,6 +18,7 @@ from meshctl.compose.local.rollout import Rollout
 from meshctl.compose.model.placement import Placement
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, Project
+from meshctl.errors import CommandError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -40,6 +41,7 @@ class Session:
     inputs: Inputs
     plan: Plan
     rollout: Rollout
+    is_deploying = False  # the command has begun to change hosts
 
     def __init__(self, client: Client, cleanup: ExitStack) -> None:
         host = client.get("status")["host"]
@@ -47,6 +49,10 @@ class Session:
         self.cleanup = cleanup
         self.me: str = host["name"]
         self.id: str = host["id"]
+
+    def describe(self, error: CommandError) -> str:
+        """Format an error, without "nothing was changed" once the deployment has begun."""
+        return error.what if self.is_deploying else str(error)
 
 
 def operation(function: F) -> F:

@@ -51,7 +51,7 @@ def remote_command(destination: str, name: str, address: str, program: Sequence[
 def login_command(destination: str, name: str, address: str, program: list[str], *, tty: bool) -> list[str]:
     """Return the command that runs a program on the member with this name and address. Raises Failed."""
     if not shutil.which("ssh"):
-        raise Failed("ssh is not installed; nothing was changed", "install OpenSSH's client")
+        raise Failed("ssh is not installed", "install OpenSSH's client", unchanged=True)
     ssh = [
         *_as_sudo_user(),
         "ssh",

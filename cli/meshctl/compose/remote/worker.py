@@ -50,7 +50,7 @@ def _run_operation(state: Session, name: str, values: list[object]) -> Iterator[
             result = None
         yield session.encode(session.RESULT, result)
     except CommandError as error:
-        yield session.encode(session.ERROR, (error.what, error.hint))
+        yield session.encode(session.ERROR, (state.describe(error), error.hint))
     except OSError as error:
         yield session.encode(session.ERROR, (f"{error.filename or name}: {os_error_text(error)}", ""))
 

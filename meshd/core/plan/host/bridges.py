@@ -115,4 +115,4 @@ def _port_problems(nic: Nic, above: Sequence[str]) -> Iterator[tuple[str, str]]:
 def check_nic_can_be_port(nic: Nic, bridge: str, above: Sequence[str] = ()) -> None:
     """Raise Conflict if an interface cannot be a bridge port. ``above`` lists its macvlans and ipvlans."""
     for words, hint in _port_problems(nic, above):
-        raise Conflict(f"{nic.name} cannot be a port of {bridge}: it {words}; nothing was changed", hint)
+        raise Conflict(f"{nic.name} cannot be a port of {bridge}: it {words}", hint, unchanged=True)

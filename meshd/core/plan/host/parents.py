@@ -155,8 +155,9 @@ def warnings(parent: ParentInterface, network: Network) -> list[str]:
 def unsupported_device_error(kind: str) -> Unavailable:
     """Return the error for a device kind that the kernel does not support."""
     return Unavailable(
-        f"this host's kernel has no {FEATURES[kind]} ({MODULES[kind]}); nothing was changed",
+        f"this host's kernel has no {FEATURES[kind]} ({MODULES[kind]})",
         "use a kernel that has it" + (", or -d macvlan" if kind == "ipvlan" else ""),
+        unchanged=True,
     )
 
 

@@ -190,7 +190,7 @@ class DeniedFlowRecorder:
             await trio.to_thread.run_sync(_write_history, self._path, self.history.saved())
             self._changed = False
         except StateError as error:
-            why = error.cause
+            why = error.what
             log.warning("cannot save the denied flows", error=why, seldom=True)
 
     def _unix_time(self) -> float:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.errors import Conflict
-from meshd.features.apply.tables import UNCHANGED, SourceFile
+from meshd.features.apply.tables import SourceFile
 from meshd.features.policy.explain.examine import (
     PolicySnapshot,
     describe_flow_outcome,
@@ -97,8 +97,10 @@ def run_policy_tests(
     if failures:
         first, *others = (f"{source.where(place)}: {text}" for place, text in failures[:SHOWN])
         count = sum(len(wanted.tests) for wanted, _, _ in networks)
-        what = f"{first}; {len(failures)} of {_format_test_count(count)} failed{UNCHANGED}"
-        raise Conflict(what, "these failed too:" if others else "", code="test-failed", lines=others)
+        what = f"{first}; {len(failures)} of {_format_test_count(count)} failed"
+        raise Conflict(
+            what, "these failed too:" if others else "", code="test-failed", lines=others, unchanged=True
+        )
     return CheckResult(passed, warnings)
 
 

@@ -114,16 +114,18 @@ def check_enforceable(network: Network) -> None:
     if network.driver in LAN_DRIVERS:
         raise Conflict(
             f"network {network.name} cannot have a policy: the packets of {network.driver} endpoints bypass "
-            "the host's firewall; nothing was changed",
+            "the host's firewall",
             "use an overlay or bridge network",
             code="unenforceable",
+            unchanged=True,
         )
     if allowed.FORWARDING in allowed.effective_permissions(network.options):
         raise Conflict(
             f"network {network.name} cannot have a policy: with allow={allowed.FORWARDING}, its endpoints "
-            "can send from each other's addresses; nothing was changed",
+            "can send from each other's addresses",
             "use a network without that option",
             code="unenforceable",
+            unchanged=True,
         )
 
 
@@ -131,10 +133,10 @@ def refuse_policy_evasion(policy: Policy, attachment: Attachment) -> None:
     """Refuse a new endpoint that could evade its network's policy. Raises Conflict."""
     if allowed.FORWARDING in attachment.allow and policy.isolations:
         raise Conflict(
-            f"the network has isolated endpoints, and one with --allow {allowed.FORWARDING} {POSES}; "
-            "nothing was changed",
+            f"the network has isolated endpoints, and one with --allow {allowed.FORWARDING} {POSES}",
             "attach routers and VPN gateways to a network without a policy",
             code="unenforceable",
+            unchanged=True,
         )
 
 
@@ -143,8 +145,9 @@ def check_policy_limits(name: str, rules: int, isolations: int) -> None:
     for what, count, limit in (("rules", rules, RULES_MAX), ("isolations", isolations, ISOLATIONS_MAX)):
         if count > limit:
             raise Conflict(
-                f"network {name} would have {count} {what}, and the limit is {limit}; nothing was changed",
+                f"network {name} would have {count} {what}, and the limit is {limit}",
                 "give endpoints a common label, and select that",
+                unchanged=True,
             )
 
 

@@ -121,7 +121,7 @@ class DeclaredServices:
             try:
                 await self._create_or_update_service(id_, declarers, wanted, merged[newest.declares or ""])
             except OldVersion as error:
-                return NOT_APPLIED(f"{where} {error.cause}", error.hint)
+                return NOT_APPLIED(f"{where} {error.what}", error.hint)
             except MeshdError as error:
                 return NOT_APPLIED(f"{where} {failure}: {error.what}", RETRYING)
         shown = [f"{self._describe_location(each)} has {text!r}" for text, each in by_label.items()]

@@ -10,7 +10,7 @@ PLUGIN_JSON = "application/vnd.docker.plugins.v1.2+json"
 
 def response_for_error(error: MeshdError) -> Response:
     """Build the response that shows an error and its hint to Docker's user."""
-    sentence = f"{error.what}; {error.hint}" if error.hint else error.what
+    sentence = f"{error}; {error.hint}" if error.hint else str(error)
     return error_text_response(" ".join(sentence.split()))
 
 

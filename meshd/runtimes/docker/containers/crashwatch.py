@@ -267,7 +267,7 @@ class CrashWatcher:
                 await trio.to_thread.run_sync(files.write, self._file, msgspec.json.encode(running).decode())
                 self._on_disk = running
             except StateError as error:
-                log.warning("cannot save which containers run", error=error.cause, seldom=True)
+                log.warning("cannot save which containers run", error=error.what, seldom=True)
 
 
 def _sightings(saved: SavedRuns, attached: dict[str, tuple[str, Endpoint]]) -> dict[str, Sighting]:

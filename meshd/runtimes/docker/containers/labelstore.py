@@ -42,7 +42,7 @@ class LabelStore:
                 try:
                     await trio.to_thread.run_sync(self._update, facts)
                 except StateError as error:
-                    why = error.cause
+                    why = error.what
                     log.warning("cannot update the saved labels of containers", error=why, seldom=True)
 
     def _update(self, facts: ContainerFacts) -> None:

@@ -97,7 +97,7 @@ class LanBridgeManager:
         bridge = linkdump.read_device(self._netlink, move.bridge)
         if nic is None or bridge is None:
             missing = move.bridge if bridge is None else move.nic
-            raise KernelError(f"device {missing} does not exist; nothing was changed", errno=errno.ENODEV)
+            raise KernelError(f"device {missing} does not exist", errno=errno.ENODEV, unchanged=True)
         had = configuration.with_elapsed_lifetime(
             configuration.unpack_from_storage(move.configuration), move.elapsed_s
         )

@@ -90,8 +90,8 @@ class LanDevices:
             hint = "a macvlan in mode passthru must be alone on its parent: use another --parent"
         else:
             return error
-        what = f"no {device.kind} can be created: the parent carries {other}; nothing was changed"
-        return KernelError(what, hint, errno=error.errno)
+        what = f"no {device.kind} can be created: the parent carries {other}"
+        return KernelError(what, hint, errno=error.errno, unchanged=True)
 
     def ipvlan_on(self, parent: int) -> StackedDevice | None:
         """Return an ipvlan that already exists on the interface ``parent``, if any. Raises KernelError."""

@@ -29,9 +29,9 @@ def read_parent(link: netlink.Netlink, name: str | None) -> ParentInterface:
         index = _default_route_ifindex(link)
         if index not in devices:
             raise Unavailable(
-                "this host has no default route from which to determine the LAN interface; "
-                "nothing was changed",
+                "this host has no default route from which to determine the LAN interface",
                 "create the network with --parent, naming an interface that exists on every host",
+                unchanged=True,
             )
     else:
         found = _find_device_by_name(devices.values(), name)
@@ -69,13 +69,13 @@ def check_new_vlan(link: netlink.Netlink, name: str, parent: int, number: int) -
     """Raise Conflict if VLAN ``number`` already has a device on ``parent`` or on its bridge or bond."""
     devices = linkdump.read(link)
     if other := _find_vlan_subinterface(devices, parent, number):
-        what = f"parent {name} exists on this host as {other.name}; nothing was changed"
+        what = f"parent {name} exists on this host as {other.name}"
         alias = shell.quote_command("ip", "link", "property", "add", "dev", other.name, "altname", name)
-        raise Conflict(what, f"use --parent {shlex.quote(other.name)}, or: {alias}")
+        raise Conflict(what, f"use --parent {shlex.quote(other.name)}, or: {alias}", unchanged=True)
     master = next((seen.master for seen in devices if seen.ifindex == parent), 0)
     if master and (other := _find_vlan_subinterface(devices, master, number)):
         what = f"{name} would capture the frames of {other.name}, the same VLAN on its bridge or bond"
-        raise Conflict(f"{what}; nothing was changed", f"use --parent {shlex.quote(other.name)}")
+        raise Conflict(what, f"use --parent {shlex.quote(other.name)}", unchanged=True)
 
 
 def _find_vlan_subinterface(

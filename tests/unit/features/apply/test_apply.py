@@ -66,7 +66,7 @@ def changes(applied):
 
 async def error(site, text, **flags):
     found = await site.refused("POST", "apply", file(text, **flags))
-    assert found["what"].endswith("; nothing was changed")
+    assert found["unchanged"]
     return found
 
 

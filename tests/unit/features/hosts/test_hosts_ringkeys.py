@@ -100,9 +100,8 @@ async def test_a_host_makes_a_key_by_itself_only_when_one_is_due(tmp_path, due):
 async def test_a_ring_that_could_not_be_kept_is_not_announced_and_is_written_later(tmp_path):
     host, *_ = rotating(tmp_path)
     (tmp_path / "keyring").mkdir()
-    with pytest.raises(Unavailable, match="the ring key cannot be saved: ") as caught:
+    with pytest.raises(Unavailable, match="the ring key cannot be saved: "):
         await ringkeys.create_ring_key(host, host.features.hosts.ring_file)
-    assert "nothing was started" not in caught.value.what
     assert host.disk.batches == ["pump"]
     (tmp_path / "keyring").rmdir()
     await host.features.hosts.ring_file.save(host)

@@ -163,7 +163,7 @@ async def test_without_the_networks_creator_no_subnet_is_added_and_it_is_named()
     with pytest.raises(Unavailable) as caught:
         await update_network(world.hosts[1], "blue", more("10.2.0.0/24"))
     assert (
-        caught.value.what
+        str(caught.value)
         == "host host1, which adds subnets to network blue, is not alive; nothing was changed"
     )
     assert subnets(world.hosts[1]) == ["10.1.0.0/24"]

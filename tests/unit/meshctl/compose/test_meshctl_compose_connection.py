@@ -12,7 +12,7 @@ import pytest
 from meshctl.compose.deploy import steps
 from meshctl.compose.model.placement import Placement
 from meshctl.compose.remote import hosts, session, ssh
-from meshctl.compose.remote.connection import Connection, Terminal, check_on_each
+from meshctl.compose.remote.connection import Connection, Terminal, WorkerError, check_on_each
 from meshctl.errors import Failed, Unreachable
 
 pytestmark = pytest.mark.slow
@@ -175,7 +175,6 @@ def test_a_warning_of_compose_is_printed_once(capsys):
     ("reasons", "expected"),
     [
         (["the data is on host1"] * 3, "the data is on host1"),
-        (["this host lacks a volume"] * 3, "host1: this host lacks a volume"),
         (["", "Compose is old", "Compose is old"], "host2: Compose is old"),
         (["one", "two", "three"], "host1: one"),
     ],
@@ -183,7 +182,7 @@ def test_a_warning_of_compose_is_printed_once(capsys):
 def test_a_refusal_names_the_first_host_unless_all_give_it(reasons, expected):
     def check(host):
         if host.reason:
-            raise Failed(f"{host.name}: {host.reason}")
+            raise WorkerError(host.name, host.reason, "")
 
     connections = [SimpleNamespace(name=f"host{n}", reason=each) for n, each in enumerate(reasons, 1)]
     with pytest.raises(Failed, match=f"^{expected}$"):

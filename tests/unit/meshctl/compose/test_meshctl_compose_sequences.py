@@ -80,7 +80,7 @@ class User:
             try:
                 action(machine)
             except Failed as error:
-                assert "nothing was changed" in error.what, self.history  # noqa: PT017 - most steps succeed
+                assert error.unchanged, self.history  # noqa: PT017 - most steps succeed
                 self.history.append(f"  {error.what}")
             self.call()
         self.recover()

@@ -174,9 +174,7 @@ def test_a_program_that_the_unit_could_not_run_is_good_for_an_image_alone(meshct
     (tmp_path / "srv/bin/meshd").symlink_to(f"/{folder}/meshd")
     if closed:
         (tmp_path / closed).chmod(0o750)
-    assert meshctl("install").stderr.startswith(
-        "error: the unit's user cannot run /srv/bin/meshd; nothing was"
-    )
+    assert meshctl("install").stderr.startswith("error: the unit's user cannot run /srv/bin/meshd: ")
     assert not (tmp_path / UNITS).exists()
     assert meshctl("install", "--root", "/srv").exit_code == 0
 

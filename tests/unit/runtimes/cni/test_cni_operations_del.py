@@ -176,7 +176,7 @@ async def test_what_was_left_stays_while_the_disk_refuses(host, runtime, tmp_pat
     await runtime.cni.catch_up()
     assert len(list((tmp_path / "cni-del").iterdir())) == 2
     assert [call.kwargs for call in runtime.cni.log.calls] == [
-        {"file": "1-7", "result": 11, "error": "the disk is full, nothing was changed", "seldom": True}
+        {"file": "1-7", "result": 11, "error": "the disk is full", "seldom": True}
     ]
     host.disk.full = False
     await runtime.cni.catch_up()

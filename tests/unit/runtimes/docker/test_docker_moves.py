@@ -75,7 +75,8 @@ async def test_dockers_own_ipam_blocks_a_file_before_any_of_its_changes(dry_run)
     assert await Engine(two).create(options=NAME, pool=OLD, gateway="10.1.0.1") == {}
     text = f"[network.blue]\nsubnets = '{NEW}'\nisolate = {{}}"
     error = await cluster.refused("POST", "apply", file(text, dry_run=dry_run))
-    assert error["what"].endswith("own IPAM, which cannot move to another subnet; nothing was changed")
+    assert error["what"].endswith("own IPAM, which cannot move to another subnet")
+    assert error["unchanged"]
 
 
 async def test_dockers_own_ipam_on_a_host_that_was_away_is_refused_with_advice():

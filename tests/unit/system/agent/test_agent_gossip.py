@@ -327,5 +327,5 @@ def test_a_port_that_cannot_be_taken_names_the_setting_to_change(monkeypatch, nu
     monkeypatch.setattr("meshd.system.agent.sockets.bind", raising(OSError(number, "no")))
     with pytest.raises(ConfigError) as caught:
         bind(Address("::1", 9), kind)
-    assert caught.value.what == f"{what}; nothing was started"
+    assert str(caught.value) == f"{what}; nothing was changed"
     assert hint in caught.value.hint

@@ -164,4 +164,4 @@ def test_what_is_too_long_is_told_with_its_limit(said, what, hint):
     ):
         with pytest.raises(BadRequest) as caught:
             read()
-        assert (caught.value.what, caught.value.hint) == (f"{what}; nothing was changed", hint)
+        assert (str(caught.value), caught.value.hint) == (f"{what}; nothing was changed", hint)

@@ -30,7 +30,7 @@ def test_a_directory_in_the_place_of_a_file_is_named(tmp_path, use):
     with pytest.raises(StateError) as caught:
         use(tmp_path / "f")
     assert f"{tmp_path / 'f'}" in caught.value.what
-    assert "cannot be used: Is a directory; nothing was started" in caught.value.what
+    assert "cannot be used: Is a directory" in caught.value.what
     assert caught.value.hint == "there is a directory where meshd expects a file: move the directory away"
 
 
@@ -48,7 +48,7 @@ def test_a_directory_in_the_place_of_a_file_is_named(tmp_path, use):
 def test_what_an_operator_can_mend_has_a_hint(tmp_path, number, remedy):
     with pytest.raises(StateError) as caught, files.as_state_errors(tmp_path / "journal"):
         raise OSError(number, "words")
-    assert caught.value.what == f"{tmp_path / 'journal'}: cannot be used: words; nothing was started"
+    assert caught.value.what == f"{tmp_path / 'journal'}: cannot be used: words"
     assert remedy in caught.value.hint
 
 

@@ -28,7 +28,7 @@ def test_the_file_beside_the_keyring_is_read_and_what_it_lacks_is_empty(tmp_path
 @pytest.mark.parametrize("value", ["a" * 63, "a" * 65, "g" * 64])
 def test_a_value_that_is_not_32_bytes_in_hex_is_named(tmp_path, field, value):
     (tmp_path / "cluster.toml").write_text(f'{field} = "{value}"')
-    with pytest.raises(ConfigError, match=rf"cluster\.toml: .*{field}.*; nothing was started") as caught:
+    with pytest.raises(ConfigError, match=rf"cluster\.toml: .*{field}.*; nothing was changed") as caught:
         founding.read_cluster_toml(tmp_path / "keyring")
     assert "from another host" in caught.value.hint
 

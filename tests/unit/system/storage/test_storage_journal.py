@@ -390,7 +390,7 @@ async def test_nobody_waits_for_a_writer_that_has_ended(tmp_path, monkeypatch):
         nursery.cancel_scope.cancel()
         go_on.set()
     await commit(3)
-    refused = "this daemon is stopping; nothing was changed"
+    refused = "this daemon is stopping"
     assert told == ["1 is written", f"2: {refused}", f"3: {refused}"]
     journal.close()
     assert loaded(tmp_path)[0] == [item(1)]
@@ -433,7 +433,7 @@ async def test_a_full_disk_refuses_the_commit_and_leaves_the_file_as_it_was(tmp_
         monkeypatch.setattr(os, "write", full)
         with pytest.raises(Unavailable, match="No space left on device") as caught:
             await writer.commit([item(2)])
-        assert "nothing was changed" in caught.value.what
+        assert caught.value.unchanged
         assert (tmp_path / "journal").read_bytes() == before
         monkeypatch.setattr(os, "write", real)
         await writer.commit([item(3)])

@@ -162,7 +162,7 @@ async def test_a_label_with_a_taken_lan_address_leaves_the_working_one(site):
     web = await site.up(site.one, f"{PUBLIC} lan-address=192.0.2.50")
     await site.recreate(web, f"{PUBLIC} lan-address=192.0.2.1")
     assert site.service().lan_addresses == ("192.0.2.50",)
-    assert "nothing was changed" in site.alarm(host=site.one)
+    assert "cannot update service" in site.alarm(host=site.one)
 
 
 async def test_trace_does_not_blame_the_alias_of_a_container_that_declares_nothing(site):
