@@ -36,17 +36,15 @@ DATA = random.Random(1).randbytes(300_000)
 
 
 def compare(overlay, scenario):
-    """Check that a scenario returns the same in all modes. Return that, and the counts of the mode "on"."""
+    """Check that a scenario returns the same in all modes. Return that, and the counts of the last mode."""
     overlay.restart("off")
     expected = scenario()
     counts = {}
     for mode in [*MODES][1:]:
         overlay.restart(mode)
-        for host in overlay.hosts:
-            host.maps.record_young(mode == "on")  # the earlier modes cover sampled handshakes
         with overlay.counting() as counts[mode]:
             assert scenario() == expected, mode
-    return expected, counts["on"]
+    return expected, counts[mode]
 
 
 def assert_accelerated(overlay, counted):

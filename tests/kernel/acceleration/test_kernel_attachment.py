@@ -7,7 +7,6 @@ import os
 import socket
 import subprocess
 import time
-from pathlib import Path
 from unittest.mock import ANY
 
 import pytest
@@ -100,16 +99,10 @@ def test_the_qdisc_stays_for_a_filter_that_came_later(device, hook):
     assert filters.NAME not in device.state()
 
 
-@pytest.mark.parametrize("others", [[], ["qdisc add dev dev0 clsact"]])
-@pytest.mark.parametrize("flags", [[], ["--only-nic-filters"]], ids=["purge", "removal"])
-def test_uninstalling_detaches_what_a_stopped_daemon_has_left(device, others, flags):
-    ip_batch(device.netns, "link add mo0 type bridge", "link set mo0 alias meshd:0")
-    device.tc(*others)
-    before = device.state()
+def test_detaching_all_keeps_the_qdiscs_that_are_named(device):
     device.attach()
-    device.netns.run("sh", "-e", str(Path(__file__).parents[3] / "systemd/install-scripts/forget"), *flags)
-    assert bool(device.link.index_of("mo0")) == bool(flags)
-    assert device.state() == before
+    filters.detach_all(device.link, VXLAN_PORT, keep_qdiscs_of={device.index})
+    assert device.inspect() == Seen(attached=False, foreign=False, has_qdisc=True)
 
 
 def test_the_policy_barrier_shares_the_qdisc(device):

@@ -60,14 +60,8 @@ class Record:
 
 @pytest.fixture
 def records(overlay):
-    overlay.restart("on")
-    found = [Record(host) for host in overlay.hosts]
-    for each in found:
-        each.host.maps.record_young(True)
-    yield found
-    for each in found:
-        each.host.maps.record_young(False)
-        each.move_all()
+    overlay.restart("young")
+    return [Record(host) for host in overlay.hosts]
 
 
 def close(sock):

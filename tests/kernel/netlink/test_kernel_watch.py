@@ -207,7 +207,7 @@ def test_what_somebody_else_does_is_told(host, line):
     assert not any(event.mine for event in found)
 
 
-def test_the_deletion_of_the_filter_for_acceleration_is_told_on_any_device(host):
+def test_the_deletion_of_the_filter_for_acceleration_is_told(host):
     host.run("tc", "qdisc", "add", "dev", "lo", "clsact")
     for preference, told in ((7, []), (ACCELERATION_PREFERENCE, [("firewall", "lo")])):
         where = f"dev lo ingress pref {preference}".split()

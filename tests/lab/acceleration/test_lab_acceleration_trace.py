@@ -20,7 +20,7 @@ PORT = ("--port", "8000")
 @pytest.fixture
 def hosts(lab2):
     """The default setting, under which TCP handshakes are accelerated."""
-    if missing := loader.why_not_automatic():
+    if missing := loader.missing_requirement():
         pytest.skip(missing)
     for host in lab2.hosts:
         if not state(host)["automatic"]:

@@ -103,7 +103,7 @@ def test_dockers_containers_are_accelerated_until_their_label_isolates_them(engi
     with ExitStack() as stack:
         for engine, name in ((one, "web"), (two, "db")):
             engine.host.wait_network("blue")
-            if loader.why_not_automatic():
+            if loader.missing_requirement():
                 accelerate(engine.host)
             engine.join("blue")
             stack.enter_context(engine.names_are_read())
@@ -232,7 +232,7 @@ def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(pa
 
 
 def test_by_default_an_isolation_knows_a_connection_that_opened_just_before_a_crash(packages):
-    if missing := loader.why_not_automatic():
+    if missing := loader.missing_requirement():
         pytest.skip(missing)
     with ExitStack() as stack:
         lan = BootedLan(2)

@@ -22,7 +22,7 @@ class RequiredTraffic(NamedTuple):
     destination: str = ""
     state: str = "new"  # conntrack's state
     original_port: int = 0  # the destination port before DNAT, or 0 without DNAT
-    other_fields: Packet = MappingProxyType({})  # by their names in nft, such as "tcp flags"
+    other_fields: Packet = MappingProxyType({})  # by their names in nft, such as "fib saddr . iif"
     owner: str = ""  # who needs the traffic, such as "client laptop"
     match_iif: bool = False  # also evaluate rules that use ``iif`` instead of ``iifname``
     # Assume that a rule which meshd cannot evaluate does not match. By default it may match, so a port that

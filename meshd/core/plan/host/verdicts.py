@@ -24,7 +24,6 @@ _LOG_EXTENSIONS = {"LOG", "NFLOG"}
 _USUALLY_TRUE = {"limit", "hashlimit", "addrtype"}  # iptables matches that an ordinary packet satisfies
 INTERFACES = ("meta iifname", "meta oifname")
 PROTOCOLS = ("meta l4proto", "ip protocol", "ip6 nexthdr")
-TCP_FLAGS = {"fin": 1, "syn": 2, "rst": 4, "psh": 8, "ack": 16, "urg": 32, "ecn": 64, "cwr": 128}
 
 
 class Verdict(NamedTuple):
@@ -195,12 +194,6 @@ def certainly_matches(condition: Mapping[str, Any], packet: Packet) -> bool:
 
 def evaluate_match(condition: Mapping[str, Any], packet: Packet) -> bool | None:
     """Return whether a packet satisfies a match, or None if that cannot be decided."""
-    if isinstance(flags := packet.get("tcp flags"), int):
-        match condition["left"]:
-            case {"&": [left, mask]} if _packet_field_name(left) == "tcp flags":
-                return _evaluate_flags_match(condition, flags, _tcp_flag_bits(mask))
-            case left if _packet_field_name(left) == "tcp flags":
-                return _evaluate_flags_match(condition, flags, 0xFF)
     value = packet.get(_packet_field_name(condition["left"]))
     wanted = condition["right"]
     is_named_set = isinstance(wanted, str) and wanted.startswith("@")
@@ -208,25 +201,6 @@ def evaluate_match(condition: Mapping[str, Any], packet: Packet) -> bool | None:
         return None
     equal = _field_equals(value, wanted)
     return None if equal is None else equal != (condition["op"] == "!=")
-
-
-def _evaluate_flags_match(condition: Mapping[str, Any], flags: int, mask: int | None) -> bool | None:
-    if mask is None or (wanted := _tcp_flag_bits(condition["right"])) is None:
-        return None
-    equal = flags & mask == wanted
-    any_set = bool(flags & mask & wanted)
-    return {"==": equal, "!=": not equal, "in": any_set, "!": not any_set}.get(condition["op"])
-
-
-def _tcp_flag_bits(listed: object) -> int | None:
-    """Return the value of a combination of TCP flags, or None for any other expression, such as a set."""
-    match listed:
-        case {"|": [*members]} | [*members]:
-            bits = {*map(_tcp_flag_bits, members)}
-            return None if None in bits else sum(filter(None, bits))
-        case str():
-            return TCP_FLAGS.get(listed)
-    return listed if isinstance(listed, int) else None
 
 
 def _packet_field_name(expression: object) -> str:

@@ -37,21 +37,21 @@ struct {
 	__type(value, struct sample_set);
 } samples SEC(".maps");
 
-/* Hashes one direction of a flow. A new epoch, or the new serial of an endpoint listed anew, makes it a new flow. */
-static __always_inline __u64 flow_hash(const struct packet *packet, __u64 epoch)
+/* Hashes one direction of a flow. An endpoint that is listed anew has a new serial, which makes it a new flow. */
+static __always_inline __u64 flow_hash(const struct packet *packet)
 {
 	const __u64 golden = 0x9e3779b97f4a7c15; /* 2^64 divided by the golden ratio */
 	__u64 ends = (__u64)packet->sender.serial << 32 | packet->receiver.serial;
 	__u64 ports = (__u64)packet->protocol << 32 | (__u32)packet->source_port << 16 | packet->destination_port;
-	__u64 hash = (ends * golden ^ ports ^ epoch << 40) * golden;
+	__u64 hash = (ends * golden ^ ports) * golden;
 
 	return (hash ^ hash >> 32) * golden;
 }
 
 /* Returns whether network policy has to see this packet. With `record`, notes that it will. */
-static __always_inline bool needs_sample(const struct packet *packet, __u32 epoch, bool record)
+static __always_inline bool needs_sample(const struct packet *packet, bool record)
 {
-	__u64 hash = flow_hash(packet, epoch);
+	__u64 hash = flow_hash(packet);
 	__u64 tag = hash << SET_BITS & ~(TAG_PUSHED | DUE_MASK);
 	__u32 index = hash >> (64 - SET_BITS);
 	struct sample_set *set = bpf_map_lookup_elem(&samples, &index);

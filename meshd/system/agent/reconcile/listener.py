@@ -84,21 +84,14 @@ class NetlinkEventListener:
             self._report(reports.ForeignDevicesChanged(event.name, event.of_tap))
         if self._events_lost:
             return  # a full comparison is already scheduled
-        affects_nic = self._affects_lan(event) if foreign_device else self._affects_uplink_filter(event)
-        if not (affects_nic or _affects_own_objects(event)):
+        affects_lan = foreign_device and self._affects_lan(event)
+        if not (affects_lan or _affects_own_objects(event)):
             return
         if event.row and event.entry and len(self._changed_entries) < ENTRY_REPAIRS_MAX:
             self._changed_entries[event.row] = event.entry
             self._wake()
         else:
             self._comparisons.request_after_burst(now)
-
-    def _affects_uplink_filter(self, event: KernelEvent) -> bool:
-        """Return whether the host's NIC has lost a tc filter, which may be that of acceleration."""
-        if event.what != "firewall" or not event.name:
-            return False
-        view = self._view()
-        return view.me in view.hosts and event.name == view.hosts[view.me].nic
 
     def _affects_lan(self, event: KernelEvent) -> bool:
         """Return whether a kernel event concerns a LAN bridge, or the parent interface of an endpoint.
