@@ -89,7 +89,7 @@ class Host:
     def _survey(self, name):
         containers = [each.summary() for each in self.docker.containers if each.project == name]
         revision = self.disk / f"state/{name}.revision.json"
-        answer = {"host": self.name, "error": "", "guards_data": True, "folders": {}, "revision": None}
+        answer = {"host": self.name, "error": "", "folders": {}, "revision": None}
         answer |= {key: [] for key in ("containers", "volumes", "data", "bridges", "last_services")}
         if not self.is_up:
             return answer | {

@@ -250,7 +250,7 @@ class HostEvidence(msgspec.Struct, frozen=True):
     direct: bool = True
     translated: bool = False  # the other host is behind NAT, so this host sends to its router's address
     punched: bool = False  # both hosts are behind NAT, and have opened a direct path between their routers
-    accelerates: bool | None = None  # acceleration is active; None from a host with 0.2.2314
+    accelerates: bool | None = None  # acceleration is active; None if the host has not said
 
 
 class NoAnswerReason(msgspec.Struct, frozen=True):

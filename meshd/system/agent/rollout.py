@@ -33,7 +33,7 @@ SERVICE_KINDS = (Kind.SERVICE, Kind.LOCAL_SERVICE)
 
 _Stamps = list[tuple[int, bytes, int, int]]  # per record: kind, id, version.incarnation, version.counter
 QUERY = Query("policy-has", _Stamps, str)  # despite its name, every release answers it for any record kind
-# The request is a record kind and some networks. 0.2.2314 and earlier releases do not answer this query.
+# The request is a record kind and some networks.
 DIGEST_QUERY = Query("records-digest", tuple[int, list[bytes]], bytes)
 
 

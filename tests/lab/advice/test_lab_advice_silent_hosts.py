@@ -11,7 +11,6 @@ from meshctl.lab.host import wait_for
 from tests.lab import dnssite
 from tests.lab.advice.site import Site, advised
 from tests.lab.advice.tracecases import NOTICED_S, Case, diagnosis, follow, lines, rule, run
-from tests.lab.labtools import released_package
 
 pytestmark = pytest.mark.long
 
@@ -104,20 +103,6 @@ def test_a_host_beside_a_working_path_answers_once_the_packet_loss_is_repaired(s
     finally:
         run(site, UNBLOCK)
     wait_for("host2 answers", NOTICED_S, lambda: not diagnosis(site, "trace web db")["remedy"])
-
-
-def test_a_host_that_is_too_old_for_queries_answers_after_an_upgrade(site):
-    two = site.lab.hosts[1]
-    with released_package(site.lab) as package:
-        two.stop()
-        two.start(package)
-        try:
-            found = diagnosis(site, PING)
-            assert "too old for queries" in found["verdict"], found
-            advised(found, "if it is older")
-        finally:
-            run(site, "host2: systemctl restart meshd")
-    wait_for("host2 answers", NOTICED_S, lambda: works(site))
 
 
 def test_a_missing_record_is_not_trusted_while_gossip_is_blocked(site, attach):

@@ -44,12 +44,3 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
         values = {name: project.services[name].get("deploy", {}).get(key) for name in project.enabled}
         if names := [name for name, value in values.items() if value and value not in DEFAULTS]:
             yield f"deploy.{key} of {format_names(names)} is ignored: {instead}"
-    older = [
-        host for host, each in plan.before.hosts.items() if not each["error"] and not each["guards_data"]
-    ]
-    if older and any(each.written_at for each in plan.stores):
-        yield (
-            f"meshd on {format_names(older)} is an earlier version that cannot protect the project's data: "
-            "containers there may call a second copy of a service, and `up` there neither checks nor records "
-            "where the data is; upgrade it, and until then also confirm each move on this host"
-        )

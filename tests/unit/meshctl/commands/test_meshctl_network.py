@@ -261,6 +261,7 @@ def test_update_sends_what_is_to_change(daemon, meshctl, flags, asked):
     result = meshctl("-o", "json", "network", "update", "blue", *flags)
     assert (result.exit_code, json.loads(result.stdout)) == (0, MADE)
     nothing = {"add_subnets": [], "gateways": [], "labels": {}, "remove_labels": []}
+    nothing |= {"encrypted": None, "retire_subnets": []}
     assert daemon.requests[0].body == nothing | asked
 
 

@@ -72,7 +72,7 @@ class Hosts:
         self.containers.append({"id": "1", "service": "web", "state": "running", "mounts": [written]})
 
     def plan(self):
-        survey = Survey({"host2": {"containers": self.containers, "error": "", "guards_data": True}}, {})
+        survey = Survey({"host2": {"containers": self.containers, "error": ""}}, {})
         return Plan(self.me, self.project, self.placement, {}, [], survey)
 
     def collect(self, origin="host1"):

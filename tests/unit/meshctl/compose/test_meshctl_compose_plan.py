@@ -34,9 +34,7 @@ class Daemon:
         empty = {key: [] for key in ("containers", "volumes", "data", "bridges", "last_services")} | {
             "folders": {}
         }
-        self.hosts = [
-            {"host": host, "error": "", "guards_data": True} | empty | answers.get(host, {}) for host in HOSTS
-        ]
+        self.hosts = [{"host": host, "error": ""} | empty | answers.get(host, {}) for host in HOSTS]
         self.data = data
 
     def for_all_hosts(self):
@@ -422,16 +420,15 @@ def test_an_external_bridge_may_stay_on_its_only_host_or_be_per_host():
 
 
 @pytest.mark.parametrize(
-    ("config", "answers", "warning"),
+    ("config", "warning"),
     [
-        ({"deploy": {"mode": "global"}}, {}, "deploy.mode of b is ignored"),
-        ({"deploy": {"placement": {"constraints": ["x"]}}}, {}, "deploy.placement of b is ignored"),
-        ({"deploy": {"update_config": {"order": "start-first"}}}, {}, "deploy.update_config of b is ignored"),
-        (mounting("rows"), {"host3": {"guards_data": False}}, "host3 is an earlier version"),
+        ({"deploy": {"mode": "global"}}, "deploy.mode of b is ignored"),
+        ({"deploy": {"placement": {"constraints": ["x"]}}}, "deploy.placement of b is ignored"),
+        ({"deploy": {"update_config": {"order": "start-first"}}}, "deploy.update_config of b is ignored"),
     ],
 )
-def test_what_cannot_be_honoured_gets_a_warning(config, answers, warning, capsys):
-    make({"b": config}, ON_HOST2, **answers)
+def test_what_cannot_be_honoured_gets_a_warning(config, warning, capsys):
+    make({"b": config}, ON_HOST2)
     assert warning in capsys.readouterr().err
 
 

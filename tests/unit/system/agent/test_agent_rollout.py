@@ -140,19 +140,16 @@ async def test_a_denial_names_the_hosts_that_have_not_received_the_policy(site, 
     assert (judgement["allowed"], judgement["unconfirmed"]) == (False, [])
 
 
-@pytest.mark.parametrize("knows_digests", [True, False], ids=["current", "0.2.2314"])
 async def test_a_large_policy_is_confirmed_by_its_digest_and_a_missing_removal_is_found(
-    site, monkeypatch, autojump_clock, knows_digests
+    site, monkeypatch, autojump_clock
 ):
     monkeypatch.setattr(rollout, "RECORDS_AT_ONCE", 2)
-    one, _, three = site.world.hosts
+    one = site.world.hosts[0]
     blue = one.networks.named("blue")
     await site.isolate()
     rules = [Rule(blue, "web", "db", (f"{port}/tcp",)) for port in range(1, 21)]
     await one.writer.commit([records.build_policy_record(each, None, one.me, local=False) for each in rules])
     await site.ok("DELETE", f"policy/entries/{records.record_id_of(rules[0]).hex()}")
-    if not knows_digests:
-        del three.peers.handlers[rollout.DIGEST_QUERY.name]
     asked = []
     query = one.peers.streams.query
 
@@ -164,7 +161,7 @@ async def test_a_large_policy_is_confirmed_by_its_digest_and_a_missing_removal_i
     current = Rollout(one)
     await current.confirm_stored(rollout.POLICY_KINDS, [blue])
     assert current.finish("done") == []
-    assert len(asked) == (3 if knows_digests else 12)
+    assert len(asked) == 3
 
     site.world.gossip = False
     last = one.store.get(Kind.RULE, records.record_id_of(rules[-1]))
