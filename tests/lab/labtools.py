@@ -2,6 +2,7 @@
 
 import compileall
 import itertools
+import json
 import os
 import re
 import secrets
@@ -134,6 +135,17 @@ def released_package(lab: Lab, release: str = releases.FIRST) -> Iterator[Path]:
             yield folder / "meshd"
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def released_json(package: Path, host: Host, *words: str) -> Any:
+    """Run a release's own ``meshctl -o json WORDS`` on a host, and return the document.
+
+    The daemon of a release before the previous one may refuse the requests of this version's meshctl.
+    """
+    command = ("env", f"PYTHONPATH={package.with_name('cli')}", sys.executable, "-m", "meshctl")
+    done = host.run(*command, "-o", "json", *words)
+    assert done.returncode == 0, f"{host.name}: meshctl {' '.join(words)}: {done.stderr}"
+    return json.loads(done.stdout)
 
 
 ETHTOOL = Path(__file__).parents[1] / "ethtool.py"

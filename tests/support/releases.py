@@ -17,9 +17,25 @@ COMMITS: dict[str, str] = dict(reversed(_ROWS))
 ALL = list(COMMITS)
 FIRST = ALL[0]
 PREVIOUS = ALL[-1]
-"""The only release that a host can roll back to, and that a mixed cluster serves fully."""
+"""The only release that a host can roll back to, and that a mixed cluster serves fully.
+
+A test that uses it must pass whichever release it is. A test of one release's behaviour names that release.
+"""
 SAFE = ALL[ALL.index(FIRST_SAFE_VERSION) :]
 """The releases beside which a host raises no alarm and refuses no change."""
+
+
+def is_before(release: str, other: str) -> bool:
+    """Return whether ``release`` is older than ``other``."""
+    return ALL.index(release) < ALL.index(other)
+
+
+def upgrade_steps(release: str, package: Path) -> list[Path | None]:
+    """Return the packages to start in turn on a host that runs a release's ``package``. None is this version.
+
+    The steps are an upgrade and, if the release allows them, a rollback and another upgrade.
+    """
+    return [None, package, None] if release == PREVIOUS else [None]
 
 
 def git(*arguments: str) -> bytes:

@@ -66,7 +66,7 @@ def test_packets_for_one_address_get_an_mtu(netns, stem, bits):
             assert f"mtu lock {mtu}" in netns.run("ip", "route", "get", f"{stem}2").stdout
             assert netns.call(routes.limited) == ({route.ip: mtu} if ":" in stem else {})
         listed = netns.run("ip", "route", "show", "table", "all", "metric", "7946").stdout
-        assert "proto kernel" in listed, "0.2.1559 recognises no other protocol after a rollback"
+        assert "proto kernel" in listed, "0.2.2587 recognises no other protocol after a rollback"
         assert "mtu" not in netns.run("ip", "route", "get", f"{stem}3").stdout
         netns.call(write_limits, kernel, {}, "01234567")
         assert "mtu" in netns.run("ip", "route", "get", f"{stem}2").stdout, "it is another cluster's"

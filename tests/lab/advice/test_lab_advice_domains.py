@@ -75,7 +75,7 @@ def test_internal_addresses_open_only_once_the_domain_is_declared_internal(site)
         assert is_dropped(worker, PRIVATE, OTHER_PORT)
 
 
-def test_an_upgrade_closes_what_the_last_release_opened_and_a_rollback_ignores_the_new_rule(operator, site):
+def test_0_2_2314_ignores_an_internal_domain_rule_and_an_upgrade_closes_what_it_opened(operator, site):
     host, zone, worker = site
     zone["own.test"] = [PUBLIC[1]]
     run(host, "meshctl policy allow blue --from worker --to internal-domain:own.test")

@@ -6,6 +6,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from tests.lab.keytools import together
 from tests.lab.labtools import released_package
+from tests.support import releases
 from tests.support.guests import Guest
 from tests.support.lab_lanaddress import cut_off
 from tests.support.sockets import answers
@@ -46,8 +47,7 @@ def test_guest_migrates_right_after_its_first_host_was_switched_off(lab, stack, 
 
 
 def test_address_moves_among_hosts_of_this_and_the_previous_release(lab):
-    """The older hosts return the address to an earlier owner, and follow the longer chains of the others."""
-    with released_package(lab, "0.2.2314") as package:
+    with released_package(lab, releases.PREVIOUS) as package:
         for host in lab.hosts[1::2]:
             host.stop()
             host.start(package)

@@ -1,9 +1,9 @@
-"""Keys, tokens and expulsions while a cluster is upgraded host by host from the release before rolls, and one
-step back. The earlier daemon and meshctl are that release's own code."""
+"""Keys, tokens and expulsions while a cluster is upgraded host by host from the release before rolls.
 
-import json
+The earlier daemon and meshctl are that release's own code.
+"""
+
 import re
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from meshctl.lab.cluster import Lab
-from meshctl.lab.host import Host, wait_for
-from tests.lab.keytools import MEET_S, alive, primary, says, set_up_anew, together
-from tests.lab.labtools import reinstall, released_package
+from meshctl.lab.host import Host
+from tests.lab.keytools import primary, says, set_up_anew, together
+from tests.lab.labtools import reinstall, released_json, released_package
 
 pytestmark = pytest.mark.long
 
@@ -33,21 +33,13 @@ def old(lab: Lab) -> Iterator[Path]:
         yield package
 
 
-def old_meshctl(old: Path, host: Host, *args: str) -> Any:
-    done = host.run(
-        "env", f"PYTHONPATH={old.with_name('cli')}", sys.executable, "-m", "meshctl", "-o", "json", *args
-    )
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
-
-
 def old_setup(old: Path, host: Host, *command: str) -> Any:
     """Set a host up and start it, all with the earlier release."""
     reinstall(host)
     for path in (host.dir / "etc").iterdir():
         path.unlink()
     options = "--name", host.name, "--bind", host.address, "--config-dir", str(host.dir / "etc")
-    answer = old_meshctl(old, host, *command, *options)
+    answer = released_json(old, host, *command, *options)
     host.configure(gossip={"keyring": "/etc/meshd/keyring"})
     host.start(old)
     return answer
@@ -62,19 +54,19 @@ def overlays(host: Host) -> list[str]:
     return [each["name"] for each in host.get("networks") if each["driver"] == "overlay"]
 
 
-def test_a_cluster_is_upgraded_host_by_host_and_steps_back(lab: Lab, old: Path) -> None:
+def test_a_cluster_is_upgraded_host_by_host(lab: Lab, old: Path) -> None:
     one, two, three, four, five = lab.hosts
     made = old_setup(old, one, "init")
     (lab.dir / "operator-code").write_text(made["operator_code"])
     for host in (two, three, four):
         old_setup(old, host, "join", made["token"])
     together(one, two, three, four)
-    outdated = old_meshctl(old, one, "token", "--expires", "1h")["token"]
-    old_meshctl(old, four, "network", "create", "before")
-    old_meshctl(old, one, "expel", "host4")
+    outdated = released_json(old, one, "token", "--expires", "1h")["token"]
+    released_json(old, four, "network", "create", "before")
+    released_json(old, one, "expel", "host4")
     together(one, two, three)
     four.stop()
-    valid = old_meshctl(old, one, "token", "--expires", "1h")["token"]
+    valid = released_json(old, one, "token", "--expires", "1h")["token"]
 
     # The first upgraded host keeps its keyring, the expulsion and the token that was made after it.
     key = primary(one)
@@ -95,12 +87,12 @@ def test_a_cluster_is_upgraded_host_by_host_and_steps_back(lab: Lab, old: Path) 
     assert re.search("warning: not upgraded: host2, ?host3;", done.stderr), done.stderr
     together(one, two, three)
     five.stop()
-    old_meshctl(old, two, "network", "create", "unsigned")
+    released_json(old, two, "network", "create", "unsigned")
     one.json("network", "create", "signed")
     two.wait_network("signed")
-    old_meshctl(old, two, "network", "update", "signed", "--label", "by=old")
-    old_meshctl(old, three, "key", "rotate")
-    old_setup(old, five, "join", old_meshctl(old, one, "token", "--once")["token"])
+    released_json(old, two, "network", "update", "signed", "--label", "by=old")
+    released_json(old, three, "key", "rotate")
+    old_setup(old, five, "join", released_json(old, one, "token", "--once")["token"])
     together(one, two, three, five)
 
     # Hosts that were old when the roll was made have their records accepted once they are upgraded.
@@ -115,17 +107,3 @@ def test_a_cluster_is_upgraded_host_by_host_and_steps_back(lab: Lab, old: Path) 
     expelled = two.json("expel", next(each["id"] for each in two.get("members") if each["name"] == "host3"))
     assert expelled["not_upgraded"] == []
     together(one, two, five)
-    three.stop()
-
-    # One step back, with this version's state, keyring and token.
-    token, key = one.json("token", "--once")["token"], primary(one)
-    switch(one, old)
-    old_setup(old, four, "join", token)
-    together(one, two, four, five)
-    assert (primary(one), overlays(one)) == (key, expected)
-    assert len(old_meshctl(old, one, "members", "--all")) > len(alive(one))
-    old_meshctl(old, one, "network", "rm", "before")
-    wait_for("the upgraded hosts follow", MEET_S, lambda: overlays(two) == expected[1:])
-    switch(one)
-    together(one, two, four, five)
-    assert overlays(one) == expected[1:]

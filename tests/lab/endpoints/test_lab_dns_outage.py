@@ -18,7 +18,7 @@ from meshd.model import Address
 from meshd.system.agent.sockets import bind
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, FIRST, ask
-from tests.lab.labtools import long_except, released_package
+from tests.lab.labtools import long_except
 from tests.support.safety import promise
 
 OUTSIDE = ANSWERS[FIRST]
@@ -141,20 +141,6 @@ def test_names_fail_after_a_stop_on_systemds_socket(world):
         world.host.start(None, Manager(sockets={"dns": passed}))
         wait_answering(world)
         world.host.stop()
-        assert_only_outside_names_resolve(world)
-
-
-@pytest.mark.long
-def test_a_rollback_deletes_the_list_and_an_upgrade_restores_it(world):
-    with down(world, "stop"), released_package(world.lab, "0.2.2314") as earlier:
-        world.host.start(earlier)
-        try:
-            wait_for("the list is deleted", 60, lambda: not has_list(world))
-            wait_answering(world)
-        finally:
-            world.host.kill()
-    wait_for("the list is restored", 60, lambda: has_list(world))
-    with down(world, "stop"):
         assert_only_outside_names_resolve(world)
 
 

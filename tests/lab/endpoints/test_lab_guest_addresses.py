@@ -8,7 +8,7 @@ from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshd.core.plan.names import NAME_SERVERS
 from tests.lab.labtools import released_package
-from tests.support import advice, releases
+from tests.support import advice
 from tests.support.guests import Guest
 from tests.support.lab_lanaddress import cut_off
 from tests.support.lab_services import site_in
@@ -101,21 +101,20 @@ def test_guest_of_a_host_that_is_off_boots_elsewhere_but_is_restored_only_with_i
 
 
 @long
-def test_guest_that_the_previous_release_attached_keeps_its_address_elsewhere(operator, stack):
-    one, two, old = operator.hosts(3)
-    package = stack.enter_context(released_package(operator.lab, releases.PREVIOUS))
-    for host in (one, old):
-        host.stop()
-        host.start(package)
-        host.wait_in_sync()
-    web, guest = operator.attach(old, "web"), Guest(operator.lab, stack).start(one, "blue")
+def test_guest_that_0_2_2314_attached_keeps_its_address_elsewhere(operator, stack):
+    """That release wrote no record of a guest's address."""
+    one, two = operator.hosts(2)
+    one.stop()
+    one.start(stack.enter_context(released_package(operator.lab, "0.2.2314")))
+    one.wait_in_sync()
+    web, guest = operator.attach(one, "web"), Guest(operator.lab, stack).start(one, "blue")
     one.stop()
     one.start()
     one.wait_in_sync()
     guest.stop(two)
     assert guest.restore(two)["ips"] == guest.endpoint["ips"]
     wait_for("the guest", SETTLE_S, lambda: answers(web.ns, guest.v4, 8000))
-    for host in (one, two, old):
+    for host in (one, two):
         host.wait_in_sync()
 
 

@@ -16,6 +16,7 @@ from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, answers, ask, connect, exchange, socket_in
 
 long = pytest.mark.long
+BEFORE_HOST_CLIENTS = "0.2.2314"  # the last release in which clients and attached hosts share no network
 SINK_PORT = 8002
 NO_GOSSIP = f"""
     table inet cut {{
@@ -216,10 +217,11 @@ def test_services_published_ports_and_policy_work_beside_clients(operator, hosts
 
 
 @long
-def test_client_of_the_previous_release_obeys_the_hosts_option(operator, stack, hosts, new_laptop):
+@pytest.mark.parametrize("release", [BEFORE_HOST_CLIENTS, releases.PREVIOUS])
+def test_client_of_an_earlier_release_obeys_the_hosts_option(operator, stack, hosts, new_laptop, release):
     one, two = hosts
     one.stop()
-    one.start(stack.enter_context(released_package(operator.lab, releases.PREVIOUS)))
+    one.start(stack.enter_context(released_package(operator.lab, release)))
     web, laptop = operator.attach(one, "web"), new_laptop(one)
     host = attach_host(two)
     laptop.reaches(*web.ips)
@@ -229,21 +231,29 @@ def test_client_of_the_previous_release_obeys_the_hosts_option(operator, stack, 
 
 
 @long
-@pytest.mark.parametrize("flags", [(), ("--clients",)], ids=["closed", "open"])
-def test_rolled_back_host_drops_all_clients_until_its_next_upgrade(operator, stack, hosts, new_laptop, flags):
+def test_client_is_refused_until_an_attached_host_is_upgraded(operator, stack, hosts, new_laptop):
     one, two = hosts
-    web, host, laptop = operator.attach(one, "web"), attach_host(two, *flags), new_laptop(one)
-    laptop.reaches(*web.ips)
     two.stop()
-    two.start(stack.enter_context(released_package(operator.lab, releases.PREVIOUS)))
-    assert_closed(laptop, host)
-    wait_for("containers reach the host", 90, lambda: all(answers(web.ns, ip, 8000) for ip in host.ips))
-    assert_closed(laptop, host)
-    advice.printed(two, r"also has WireGuard clients \((laptop)\)")
+    two.start(stack.enter_context(released_package(operator.lab, BEFORE_HOST_CLIENTS)))
+    web, host = operator.attach(one, "web"), attach_host(two)
     assert "upgrade meshd on host2" in one.meshctl("client", "add", "blue", "phone").stderr
-    assert "its version of meshd admits no clients" in trace(one, "laptop", "host2")["verdict"]
 
     two.stop()
     two.start()
-    wait_for("containers reach the host", 90, lambda: all(answers(web.ns, ip, 8000) for ip in host.ips))
-    (assert_open if flags else assert_closed)(laptop, host)
+    wait_for("a client", SETTLE_S, lambda: one.meshctl("client", "add", "blue", "phone").returncode == 0)
+    laptop = new_laptop(one)
+    laptop.reaches(*web.ips)
+    assert_closed(laptop, host)
+
+
+@long
+@pytest.mark.parametrize("flags", [(), ("--clients",)], ids=["closed", "open"])
+def test_hosts_option_survives_a_rollback_and_the_next_upgrade(operator, stack, hosts, new_laptop, flags):
+    one, two = hosts
+    web, host, laptop = operator.attach(one, "web"), attach_host(two, *flags), new_laptop(one)
+    laptop.reaches(*web.ips)
+    for package in (stack.enter_context(released_package(operator.lab, releases.PREVIOUS)), None):
+        two.stop()
+        two.start(package)
+        wait_for("containers reach the host", 90, lambda: all(answers(web.ns, ip, 8000) for ip in host.ips))
+        (assert_open if flags else assert_closed)(laptop, host)

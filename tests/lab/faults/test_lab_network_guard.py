@@ -15,6 +15,7 @@ from tests.support.sockets import SILENCE_S, Server, answers, ask, connect, exch
 
 pytestmark = pytest.mark.long
 
+UNGUARDED = "0.2.2314"  # the last release without the guard
 LAN = [wires.address(wires.GATEWAY_NUMBER, family) for family in (4, 6)]
 
 
@@ -99,23 +100,26 @@ def test_first_packet_passes_another_programs_dnat_into_its_own_network(lab2, ov
             assert ask(caller.ns, ip, 81, "udp")[0] == web.name
 
 
-def test_routed_connections_survive_a_rollback_and_an_upgrade(lab2, overlay, attach, stack):
-    host = lab2.hosts[0]
+@pytest.mark.parametrize("release", [UNGUARDED, releases.PREVIOUS])
+def test_routed_connections_survive_an_upgrade(lab2, overlay, attach, stack, release):
+    host, old = lab2.hosts[0], stack.enter_context(released_package(lab2, release))
+    host.stop()
+    host.start(old)
     web = attach(host, overlay, "--publish", "8080:8000")
     bridge = names.BRIDGE + web.devices
+    assert bool(filters(host, bridge)) == (release != UNGUARDED)
     stack.enter_context(closing(Server(web.ns, web.name)))
     stack.enter_context(closing(Server(lab2.lan, "lan")))
     wires.ip("-n", lab2.lan, "route", "replace", web.v4, "via", host.address)
     calls = [stack.enter_context(connect(web.ns, ip, 8000)) for ip in LAN]
     calls.append(stack.enter_context(connect(lab2.lan, host.address, 8080)))
-    with released_package(lab2, releases.PREVIOUS) as old:
-        for package, count in ((old, 0), (None, 2)):
-            host.stop()
-            host.start(package)
-            host.wait_in_sync()
-            assert filters(host, bridge) == count
-            assert all(map(exchange, calls))
-            assert answers(lab2.lan, host.address, 8080)
+    for package in releases.upgrade_steps(release, old):
+        host.stop()
+        host.start(package)
+        host.wait_in_sync()
+        assert filters(host, bridge)
+        assert all(map(exchange, calls))
+        assert answers(lab2.lan, host.address, 8080)
     host.stop()
     host.run("nft", "flush", "ruleset")
     with promise("a flush opens no container"):

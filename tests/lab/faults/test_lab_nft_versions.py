@@ -7,7 +7,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from tests.lab.labtools import released_package
+from tests.lab.labtools import released_json, released_package
 from tests.support import nfts
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, both_ends, connect, exchange, listen
@@ -62,7 +62,7 @@ def test_an_upgrade_removes_the_harmful_sets_and_keeps_all_state(
     flags = ("--port", "80:8000", "--publish", "8080:80", "--affinity", "--lan-address", wires.address(200))
     service = host.json("service", "create", network, "web", *flags)
     host.json("policy", "allow", network, "--from", "app=client", "--to", "app=web")
-    host.json("policy", "isolate", network, "--select", "app=web", "--ingress", "--egress")
+    released_json(old, host, "policy", "isolate", network, "--select", "app=web", "--ingress", "--egress")
     ways = [(each.ns, ip, 80) for each in clients for ip in service["ips"]]
     calls = [stack.enter_context(connect(*way)) for way in ways]
     listener = stack.enter_context(listen(first.ns, 9000))

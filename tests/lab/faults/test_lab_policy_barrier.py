@@ -245,12 +245,15 @@ def test_endpoints_stay_closed_without_the_policys_own_table_while_the_daemon_is
 
 
 @pytest.mark.parametrize("release", ["0.2.1559", *releases.SAFE])
-def test_endpoints_stay_closed_and_connected_in_a_rollback_and_an_upgrade(lab2, make_site, release):
+def test_endpoints_stay_closed_and_connected_in_an_upgrade(lab2, make_site, stack, release):
     site = make_site()
-    host, calls = site.one, []
+    host, calls, old = site.one, [], stack.enter_context(released_package(lab2, release))
     pairs = [(site.web, site.db), (site.db, site.far), (site.job, site.web), (site.far, site.job)]
-    with released_package(lab2, release) as old, flooding(site.forbidden()) as arrived, ExitStack() as stack:
-        for package in (old, None):
+    host.stop()
+    host.start(old)
+    host.wait_in_sync()
+    with flooding(site.forbidden()) as arrived:
+        for package in releases.upgrade_steps(release, old):
             for (source, to), protocol in itertools.product(pairs, ("tcp", "udp")):
                 calls += (stack.enter_context(connect(source.ns, ip, 8000, protocol)) for ip in to.ips)
             assert all(map(exchange, calls))

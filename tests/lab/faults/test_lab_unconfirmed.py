@@ -4,6 +4,7 @@ import pytest
 
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.labtools import released_package
+from tests.support import releases
 from tests.support.published import asked, served
 from tests.support.safety import promise
 
@@ -20,7 +21,7 @@ def fails_naming(host, silent, *command):
     assert f"--offline {silent.name}" in done.stderr
 
 
-@pytest.mark.parametrize("release", [None, pytest.param("0.2.2314", marks=pytest.mark.long)])
+@pytest.mark.parametrize("release", [None, pytest.param(releases.PREVIOUS, marks=pytest.mark.long)])
 def test_restrictions_fail_while_a_stopped_hosts_kernel_gives_access(lab2, overlay, attach, stack, release):
     one, two = lab2.hosts
     package = stack.enter_context(released_package(lab2, release)) if release else None

@@ -15,7 +15,7 @@ from meshctl.lab.ping import Ping, ping
 from meshd.config import VXLAN_PORT, WIREGUARD_PORT
 from tests.lab import wireguard
 from tests.lab.capture import Capture
-from tests.lab.labtools import long_except, put_back, released_package
+from tests.lab.labtools import long_except, put_back, released_json, released_package
 from tests.support import advice
 from tests.support.acceleration import accelerate, is_fast
 from tests.support.guests import Guest
@@ -230,7 +230,7 @@ def test_neither_an_earlier_releases_edit_nor_a_backup_undoes_the_update(operato
         wait_for("host3's failure", 60, lambda: one.status()["cluster"]["failed"] == 1)
         one.json(*ENCRYPT)
         with no_vxlan_on_the_lan(operator):
-            away.json("network", "update", "blue", "--label", "team=shop")
+            released_json(package, away, "network", "update", "blue", "--label", "team=shop")
             flood = Ping(db.ns, web.v4)
             two.stop()
             put_back(backup, two.dir / "state")

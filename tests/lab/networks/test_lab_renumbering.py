@@ -16,7 +16,7 @@ from meshctl.lab.host import SETTLE_S, wait_for
 from meshctl.lab.ping import ping
 from tests.lab import wireguard
 from tests.lab.labtools import Attached, long_except, released_package
-from tests.support import advice
+from tests.support import advice, releases
 from tests.support.guests import Guest
 from tests.support.lab_services import br_netfilter_modes
 from tests.support.safety import promise
@@ -364,26 +364,25 @@ def test_a_bridge_network_moves_and_survives_a_restart(operator):
 
 
 @long
-def test_a_move_waits_for_the_upgrade_and_a_rolled_back_host_keeps_working(operator, stack):
+def test_a_move_waits_for_the_upgrade_from_0_2_2314_and_survives_a_rollback(operator, stack):
     one, two = operator.hosts(2)
     web, db = operator.attach(one, "web"), operator.attach(two, "db")
     one.json("service", "create", "blue", "web", "--port", "8000")
-    previous = stack.enter_context(released_package(operator.lab, "0.2.2314"))
 
-    def run_on_two(package):
+    def run_on_two(release):
         two.stop()
-        two.start(package)
+        two.start(release and stack.enter_context(released_package(operator.lab, release)))
         for host in (one, two):
             host.wait_in_sync()
 
-    run_on_two(previous)
+    run_on_two("0.2.2314")
     assert "an earlier version of meshd runs on host2" in one.meshctl(*MOVE).stderr
     assert one.get("networks", "blue")["subnets"] == [OLD]
     run_on_two(None)
     move(one)
     vip = one.json("service", "move", "web")["ips"][0]
     web = advice.reattach(web)
-    run_on_two(previous)
+    run_on_two(releases.PREVIOUS)
     for ip in (web.v4, vip):
         wait_for(f"an answer from {ip}", SETTLE_S, lambda ip=ip: answers(db.ns, ip, 8000))
     advice.flows(web, operator.attach(two, "late"))

@@ -18,6 +18,7 @@ from meshd.core.wire.header import VERSION, PayloadType
 from tests.lab.labtools import released_package
 from tests.lab.lines import LongLine, add_outer_router, pppoe, received_bytes
 from tests.lab.sites import ORDINARY_HOMES, RESUMES_S, carries, complaints, member, reaches, sites, talk
+from tests.support import releases
 from tests.support.advice import ends, run
 from tests.support.faults import frozen
 from tests.support.sockets import connect, exchange, socket_in
@@ -193,7 +194,10 @@ def test_path_is_kept_through_stalls_and_outages_but_not_after_a_new_address(tmp
 
 @pytest.mark.long
 def test_path_to_a_host_of_the_previous_release_outlasts_its_stall_and_falls_back_when_cut(tmp_path):
-    with sites(tmp_path, 3, TWO_HOMES, bare=True) as site, released_package(site.lab, "0.2.2314") as old:
+    with (
+        sites(tmp_path, 3, TWO_HOMES, bare=True) as site,
+        released_package(site.lab, releases.PREVIOUS) as old,
+    ):
         _, one, released = site.hosts
         for host in site.hosts:
             site.join(host, package=old if host is released else None)

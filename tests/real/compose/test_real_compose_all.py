@@ -365,7 +365,7 @@ def test_a_member_with_an_earlier_release_is_refused_only_as_a_host_of_the_proje
         assert "refused" in first.refuses("busybox wget -qO- 192.0.2.3:8080")
 
 
-def test_a_project_without_revisions_is_adopted_and_can_return_to_it(lab, first, folders):
+def test_a_project_without_revisions_is_adopted(lab, first, folders):
     second = folders[1]
     services = (
         "services: {web: {<<: *server, environment: {SAYS: '${VERSION}'}, volumes: ['./conf:/conf:ro']}}"
@@ -389,12 +389,6 @@ def test_a_project_without_revisions_is_adopted_and_can_return_to_it(lab, first,
     with released([second]):
         assert re.search("host2 is incompatible.* protocol 1, not 3", first.refuses(UP))
     assert "is at revision 1" in first(UP)
-    assert [each.containers() for each in folders] == running
-
-    with released(folders):
-        second(f"echo VERSION=2 >.env; /usr/local/bin/{UP}")
-    running = [each.containers() for each in folders]
-    assert "is at revision 2" in first(UP)
     assert [each.containers() for each in folders] == running
 
 

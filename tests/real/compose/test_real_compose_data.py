@@ -196,7 +196,7 @@ def test_a_proxys_bridge_is_refused_with_steps_that_work(folders):
     assert answers(front) == {"real"}
 
 
-def test_a_project_of_the_previous_release_is_adopted_beside_hosts_that_still_run_it(lab, folders):
+def test_a_project_of_0_2_1987_is_adopted_and_its_data_stays_protected_during_the_upgrade(lab, folders):
     first, second, third = folders
     write(folders, "compose.yaml", SHOP.replace("db:/data", "./rows:/data"))
     place(folders, db="host2")
@@ -223,16 +223,13 @@ def test_a_project_of_the_previous_release_is_adopted_beside_hosts_that_still_ru
 
             run_version(None, second)
             assert not data_hosts(second)
-            assert "host1, host3 is an earlier version" in second(UP)
-            first(old_up)
+            second(UP)
             assert second.containers() == running
             assert answers(first) == {"real"}
 
             second("meshctl compose down")
             place([first])
             assert "is on host2" in first.refuses(old_up)
-            run_version(old, second)
-            second(old_up)
             run_version(None, third)
             assert data_hosts(third) == {"host2"}, "the older hosts have kept the record"
         finally:

@@ -66,7 +66,7 @@ def test_the_guides_script_deploys_each_good_commit_and_keeps_the_last_one_runni
 
 
 @pytest.mark.parametrize("before", ["true", "docker compose up -d"])
-def test_a_project_of_the_last_release_is_adopted_without_recreating_a_container(lab, folders, before):
+def test_a_project_of_0_2_2314_is_adopted_without_recreating_a_container(lab, folders, before):
     one = folders[0]
     write([one], "compose.yaml", HEAD + DATABASES)
     one("mkdir seed conf; echo 1 | tee password db.conf cache.conf seed/dump conf/a")

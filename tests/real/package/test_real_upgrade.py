@@ -6,9 +6,7 @@ tests/lab/cluster/test_lab_versions.py.
 """
 
 import itertools
-import json
 import re
-import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,7 +16,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from tests.lab.cnitools import Runtime
-from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package
+from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_json, released_package
 from tests.real.rigs.booted import BootedLan
 from tests.real.rigs.bootedmesh import (
     VERSION,
@@ -37,11 +35,12 @@ from tests.support.advice import NOTICED_S
 pytestmark = [pytest.mark.long, pytest.mark.first, pytest.mark.timeout(600)]
 
 BLUE = "blue"
+LAN_SUBNET = "10.82.0.0/24"
 NETWORKS = {
     BLUE: ("--ipv6",),
     "open": ("--subnet", "10.81.0.0/24", "--opt", "vip=10.81.0.240", "--host-access", "--broadcast"),
     "closed": ("--internal", "--ipv6"),
-    "lan": ("-d", "macvlan", "--parent", "eth0", "--subnet", "10.82.0.0/24", "--opt", "check-subnet=no"),
+    "lan": ("-d", "macvlan", "--parent", "eth0", "--subnet", LAN_SUBNET, "--opt", "check-subnet=no"),
 }
 """What the released version makes over all hosts, with a container on each host."""
 
@@ -53,20 +52,21 @@ class Released:
         self.lab = lab
         self.is_previous = release == releases.PREVIOUS
         self.is_safe = release in releases.SAFE
+        self.needs_lan_range = not releases.is_before(release, "0.2.2587")
         self.package = package
 
     def ask(self, host: Host, *words: str) -> Any:
         """Run its ``meshctl -o json WORDS`` on a host and return the document."""
-        command = ["env", f"PYTHONPATH={self.package.parent / 'cli'}", sys.executable, "-m", "meshctl"]
-        done = host.run(*command, "-o", "json", *words)
-        assert done.returncode == 0, f"{host.name}: meshctl {' '.join(words)}: {done.stderr}"
-        return json.loads(done.stdout)
+        return released_json(self.package, host, *words)
 
-    def begin(self, host: Host, *words: str) -> Any:
-        """Run its ``meshctl init`` or ``join`` on a host and start it there; return the document."""
-        said = self.ask(host, *words, *own(host))
+    def begin(self, host: Host, *words: str) -> None:
+        """Run its ``meshctl init`` or ``join`` on a host and start it there."""
+        self.ask(host, *words, *own(host))
         start(host, self.package)
-        return said
+
+    def token(self, host: Host) -> str:
+        """Return a token with which one host can join."""
+        return self.ask(host, "token")["token"]
 
     def attach(self, host: Host, network: str, name: str, *flags: str) -> Attached:
         """Attach a new container."""
@@ -108,13 +108,14 @@ def released(lab: Lab, request: pytest.FixtureRequest) -> Iterator[Released]:
 def make_cluster(lab: Lab, released: Released) -> None:
     """Have the released version make a cluster of all hosts, with its networks."""
     first, *others = lab.hosts
-    token = released.begin(first, "init")["token"]
+    released.begin(first, "init")
     for host in others:
-        released.begin(host, "join", token)
+        released.begin(host, "join", released.token(first))
     for host in lab.hosts:
         host.wait_alive(len(lab.hosts))
     for name, flags in NETWORKS.items():
-        released.ask(first, "network", "create", name, *flags)
+        ip_range = ("--ip-range", LAN_SUBNET) if name == "lan" and released.needs_lan_range else ()
+        released.ask(first, "network", "create", name, *flags, *ip_range)
         for host in lab.hosts:
             host.wait_network(name)
     for host in lab.hosts:
@@ -198,9 +199,10 @@ def test_a_cluster_goes_to_this_version_and_back_host_by_host_and_loses_no_packe
 
 def test_hosts_of_both_versions_join_by_each_others_tokens(lab: Lab, released: Released) -> None:
     first, second, third = lab.hosts
-    token = released.begin(first, "init")["token"]
-    second.json("join", token, *own(second))
+    released.begin(first, "init")
+    second.json("join", released.token(first), *own(second))
     start(second)
+    agree([first, second])
     flags = [] if released.is_safe else ["--shared"]  # the first release knows no other kind
     released.begin(third, "join", second.json("token", *flags)["token"])
     agree(lab.hosts)

@@ -103,6 +103,12 @@ def versions(lab, stack, request):
     return [None, package, None] if request.param == releases.PREVIOUS else [None, None]
 
 
+def isolate(host, network):
+    """Isolate a network in both directions by the API, because an old daemon refuses this version's command."""
+    body = {"network": network, "select": "*", "ingress": True, "egress": True}
+    Client(str(host.socket), timeout_s=60).post("policy", "isolations", body=body)
+
+
 def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack, versions):
     host, lan, calls = lab.hosts[1], wires.lan_namespace(lab.id), []
     set_br_netfilter(lab, False)
@@ -120,7 +126,7 @@ def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack, 
         }
         Client(str(host.socket), timeout_s=60).post("services", body=service)  # the command is too new
         host.json("policy", "allow", network, "--from", "outside", "--to", "web")
-        host.json("policy", "isolate", network, "--ingress", "--egress")
+        isolate(host, network)
         calls += [(lan, wires.address(number, version), port) for number in (1, 2) for version in (4, 6)]
 
     def has_only_current_rules():
@@ -136,7 +142,7 @@ def test_an_isolated_pods_calls_to_a_cluster_ip(lab, stack, versions):
     host = lab.hosts[0]
     pods = podtools.pod_network(lab, {"client": host, "near": host, "far": lab.hosts[1]})
     host.json("policy", "allow", "pods", "--from", "*", "--to", "*", "--port", "8000/udp")
-    host.json("policy", "isolate", "pods", "--ingress", "--egress")
+    isolate(host, "pods")
     podtools.settle(lab)
     calls = []
     for name in ("near", "far"):

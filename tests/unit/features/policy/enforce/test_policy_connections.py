@@ -16,7 +16,7 @@ def test_the_log_keeps_its_order_in_a_fraction_of_its_size():
     assert period.log_bytes == sum(map(len, CHUNKS)) > 5 * len(msgspec.msgpack.encode(period))
 
 
-def test_a_log_from_the_previous_release_is_continued():
+def test_a_log_from_0_2_2314_is_continued():
     period = msgspec.convert([{}, [b"old"]], DumpWithLog)
     period.record([b"new"])
     assert ([*period.iter_log_buffers()], period.log_bytes) == ([b"old", b"new"], 6)
