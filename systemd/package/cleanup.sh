@@ -12,7 +12,6 @@ release_docker() (
 # Keep the configuration, state and endpoints, and warn of Docker's networks. $1 is the command that purges them.
 finish_removal() {
   [ -d /run/systemd/system ] || return 0
-  forget_kernel_state --only-nic-filters || true
   release_docker warn "$1" || true
 }
 

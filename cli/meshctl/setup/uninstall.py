@@ -67,8 +67,6 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
                 *(["purge"] if purge else ["warn", "meshctl uninstall --purge"])
             )
         )
-        if not purge:
-            _run_script(["/bin/sh", str(install.shipped_file("forget")), "--only-nic-filters"])
     if purge:
         removed += _purge(root)
     elif here and (left := _count_endpoint_veths()):

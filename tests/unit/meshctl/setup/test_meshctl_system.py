@@ -226,7 +226,6 @@ def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, progr
         *[
             "systemctl daemon-reload",
             f"/bin/sh {SCRIPTS}/release-docker warn meshctl uninstall --purge",
-            f"/bin/sh {SCRIPTS}/forget --only-nic-filters",
         ]
         * 2,
     ]
