@@ -29,8 +29,6 @@ from meshd.system.agent.tables import Tables
 
 BLOCK_ASKS_MAX = 4
 """How many times an attach asks the same owner again after concurrent attaches have used up the new block."""
-OWNERS_ASKED_MAX = 64
-"""How many owners to ask for a fixed address, if each passes it to another host instead."""
 RANGE_TRIES = 16
 """How many random addresses of an --ip-range to request from peers if this host owns no free one there."""
 
@@ -80,33 +78,20 @@ async def reserve_index(recipient: AddressRecipient, want: int | None = None) ->
 
 
 async def reserve_exact_index(recipient: AddressRecipient, space: IndexSpace, want: int) -> int:
-    """Reserve the index ``want``, requesting it from the host that owns it if necessary.
-
-    An owner that runs 0.2.2314 or earlier may return the index to an earlier owner instead of granting it to
-    this host. This host then asks that earlier owner.
-    """
-    tried: set[HostId] = set()
-    grants: list[Item] = []
-    for attempt in range(OWNERS_ASKED_MAX):
-        result = _try_reserve(recipient, space, tried, want)
-        if isinstance(result, int):
-            return result
-        owner = result.owners[0]
-        if owner in recipient.cluster.forgotten:
-            blocks = recipient.cluster.grants.owned(space.network, owner)
-            grant = next(block.grant for block in blocks if block.start <= want < block.end)
-            raise pending_takeover_error(recipient.cluster, f"{result.what}, which was forgotten", grant)
-        # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
-        # owner has just handed the index to a host that it considers alive.
-        if attempt == 0:
-            tried |= unreachable_owners(recipient.cluster, space.network)
-        if owner not in tried:
-            # No other host can grant the index, so a refusal by its owner is raised to the caller.
-            tried.add(owner)
-            grants = await recipient.ctx.grant_requests.block(
-                owner, space.network, result.size, want, proof=grants
-            )
-    return _index_or_raise(_try_reserve(recipient, space, tried, want))
+    """Reserve the index ``want``, requesting it from the host that owns it if necessary."""
+    cluster = recipient.cluster
+    result = _try_reserve(recipient, space, set(), want)
+    if isinstance(result, int):
+        return result
+    owner = result.owners[0]
+    if owner in cluster.forgotten:
+        blocks = cluster.grants.owned(space.network, owner)
+        grant = next(block.grant for block in blocks if block.start <= want < block.end)
+        raise pending_takeover_error(cluster, f"{result.what}, which was forgotten", grant)
+    if owner not in unreachable_owners(cluster, space.network):
+        # No other host can grant the index, so a refusal by its owner is raised to the caller.
+        await recipient.ctx.grant_requests.block(owner, space.network, result.size, want)
+    return _index_or_raise(_try_reserve(recipient, space, {owner}, want))
 
 
 async def _reserve_any(recipient: AddressRecipient, space: IndexSpace) -> int:

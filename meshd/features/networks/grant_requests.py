@@ -13,7 +13,7 @@ import trio
 
 from meshd.config import BLOCK_ASK_TIMEOUT_S, HOLD_IDS_MAX, LEAVE_ASK_S
 from meshd.errors import AddressInUse, Conflict, MeshdError, Unavailable
-from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, Message, News, SubnetAsk
+from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
 from meshd.model import Grant, HostId, Item, NetworkId
 from meshd.system.agent import unsafe_peers
 from meshd.system.agent.cluster import Cluster
@@ -96,14 +96,11 @@ class GrantRequests:
         exact_start: int | None = None,
         *,
         near: int = 0,
-        proof: Sequence[Item] = (),
     ) -> list[Item]:
         """Ask the host ``owner`` for a block of addresses.
 
         Addresses are given by their number within the network. The block must start at ``exact_start``. If
         that is None, any block will do that is in the same subnet as the address ``near``.
-
-        ``proof`` holds the grants that gave the block to ``owner``, which may not have received them yet.
 
         Returns the grants, after committing them. Raises Unavailable with the owner's name and its reason.
         """
@@ -120,7 +117,6 @@ class GrantRequests:
                 unchanged=True,
             ),
             lambda why: TransferRefusal(owner, name, why),
-            [*map(record_message, proof)],
         )
 
     async def subnet(
@@ -169,11 +165,10 @@ class GrantRequests:
         ask: Callable[[int], Ask],
         silent: MeshdError,
         refused: Callable[[str], MeshdError],
-        along: Sequence[Message] = (),
     ) -> list[Item]:
         """Ask ``host`` for an address block or subnets, then commit and return the grants in its answer.
 
-        ``ask`` builds the request from a request id, and the messages in ``along`` are sent ahead of it.
+        ``ask`` builds the request from a request id.
         Raises OwnerTimeout with the text of ``silent``, or ``refused(reason)`` if the host refuses.
         """
         request = int.from_bytes(self._cluster.entropy(7), "big")
@@ -183,7 +178,7 @@ class GrantRequests:
         try:
             with trio.fail_after(BLOCK_ASK_TIMEOUT_S):
                 while answer is None:
-                    self._cluster.peers.send(host, [*along, ask(request)])
+                    self._cluster.peers.send(host, [ask(request)])
                     with trio.move_on_after(RESEND_S):
                         answer = await receive.receive()
         except trio.TooSlowError:

@@ -48,15 +48,15 @@ def answering(host, *grants, refusal=""):
 
 
 @pytest.mark.parametrize(("wanted", "exact", "start"), [(None, False, 64), (9, True, 9), (0, True, 0)])
-async def test_a_block_is_asked_for_behind_its_proof_and_only_the_owners_first_answer_counts(
+async def test_a_block_is_asked_for_and_only_the_owners_first_answer_counts(
     hosts, wanted, exact, start, autojump_clock
 ):
-    one, two, three, _ = hosts
-    proof, grants = give(three, 128, 8), [give(two, 8, 2), give(two, 10, 2)]
+    one, two, *_ = hosts
+    grants = [give(two, 8, 2), give(two, 10, 2)]
     answering(two, two.store.get(Kind.NETWORK, NET), *grants)
-    assert await two.asks.block(one.me, NET, 4, wanted, near=64, proof=[proof]) == grants
+    assert await two.asks.block(one.me, NET, 4, wanted, near=64) == grants
     number = two.said[0][1][-1].request
-    assert two.said == [("host1", [News((proof,)), BlockAsk(number, NET, 4, exact, start)])]
+    assert two.said == [("host1", [BlockAsk(number, NET, 4, exact, start)])]
     assert two.disk.batches == [grants]
 
 

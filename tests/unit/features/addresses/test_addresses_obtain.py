@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from meshd.core.node import FeatureMessageReceived
-from meshd.core.state.addresses import blocks
 from meshd.core.state.addresses.allocation import free_space_by_owner
 from meshd.core.state.addresses.grants import grant_to_record
 from meshd.core.state.addresses.layout import AddressLayout
@@ -192,24 +191,6 @@ async def test_an_owner_that_answers_without_the_address_is_asked_once():
     with pytest.raises(Unavailable, match="in a block owned by host1, which did not transfer it"):
         await reserve_index(recipient(two), 9)
     assert asked(two) == ["host1"]
-
-
-async def test_earlier_owner_that_an_older_release_returns_an_address_to_is_asked_though_it_seems_failed(
-    monkeypatch,
-):
-    one, two, three, four = blue(4)
-    give(two, 9, 1)
-    give(three, 9, 1)
-    create = blocks.create_transfer_grants
-
-    def create_with_old_host3(book, index_space, me, to, **options):
-        return create(book, index_space, me, two.me if me == three.me else to, **options)
-
-    monkeypatch.setattr(blocks, "create_transfer_grants", create_with_old_host3)
-    four.world.gossip = False  # so only the asker tells it that it is the owner again
-    four.alive = lambda: [one.me, three.me, four.me] if len(four.asked) < 2 else one.alive()
-    assert await reserve_index(recipient(four), 9) == 9
-    assert asked(four) == ["host3", "host2"]
 
 
 def drawing(host, *numbers):

@@ -197,7 +197,7 @@ async def test_the_successor_of_a_forgotten_creator_hands_on_single_addresses():
 class Asks(InstantAsks):
     """As InstantAsks, but some hosts answer as an earlier version does."""
 
-    async def block(self, owner, network, size, exact_start=None, *, near=0, proof=()):
+    async def block(self, owner, network, size, exact_start=None, *, near=0):
         host = self.of.world.named(owner)
         if getattr(host, "earlier", False):
             if network not in host.networks:
@@ -206,10 +206,10 @@ class Asks(InstantAsks):
                 )
             real, space.split.split_pair_for_peer = space.split.split_pair_for_peer, _nothing
             try:
-                return await super().block(owner, network, size, exact_start, near=near, proof=proof)
+                return await super().block(owner, network, size, exact_start, near=near)
             finally:
                 space.split.split_pair_for_peer = real
-        return await super().block(owner, network, size, exact_start, near=near, proof=proof)
+        return await super().block(owner, network, size, exact_start, near=near)
 
 
 async def _nothing(*_):
