@@ -63,7 +63,7 @@ def _service_command(service: Record) -> str:
 
 
 def _flags(kind: str, record: Record) -> list[str]:
-    """Return the flags that give an object the settings in ``record``. An older daemon omits some keys."""
+    """Return the flags that give an object the settings in ``record``."""
     words = []
     for flag in FLAGS[kind]:
         value = record.get(API_KEYS.get(flag, flag))

@@ -31,7 +31,7 @@ def reload(invocation: Invocation, yes: bool) -> None:
     """
     warned = []
     if terminal.interactive() and not yes:
-        with contextlib.suppress(Failed):  # the daemon is older, or the reload reports the same error
+        with contextlib.suppress(Failed):  # the reload reports the same error
             warned = invocation.client.get("reload")["warnings"]
     if warned:
         warn(*warned)

@@ -24,7 +24,7 @@ def awaited(among):
 def test_pending_post_reboot_sync_in_a_large_cluster_survives_a_daemon_restart(members):
     records = [absent_member(number) for number in range(members)]
     before = rebooted(disk=records)
-    # The previous release applies the same limits to a record on disk as ``decode_item``.
+    # Earlier releases apply the same limits to a record on disk as ``decode_item``.
     stored = decode_item(encode_item(before.store.get(Kind.UNCHECKED, host(0))), local=True)
     after = Among(disk=[*records, stored])
     assert awaited(after) == awaited(before) != []

@@ -513,13 +513,12 @@ def test_shared_is_refused_where_it_cannot_apply(daemon, meshctl, words):
     assert (result.exit_code, result.stdout, daemon.requests) == (2, "", [])
 
 
-@pytest.mark.parametrize(("status", "said"), [(503, "refused"), (404, "older than meshctl")])
-def test_token_never_falls_back_to_the_shared_one(daemon, meshctl, status, said):
+def test_token_never_falls_back_to_the_shared_one(daemon, meshctl):
     daemon.answers |= {"GET /v1/members": (200, [ME]), "GET /v1/token": (200, CARRIED._asdict())}
-    daemon.answers["POST /v1/invitations"] = (status, {"error": "refused"})
+    daemon.answers["POST /v1/invitations"] = (503, {"error": "refused"})
     result = meshctl("token")
     assert (result.exit_code, result.stdout) == (1, "")
-    assert said in result.stderr
+    assert "refused" in result.stderr
 
 
 def has_the_new_key(daemon, keyring, invitation):
@@ -544,12 +543,6 @@ def test_init_prints_the_operator_code_even_if_it_gets_no_token(daemon, meshctl,
     said = json.loads(result.stdout)
     assert (said["token"], bool(said["operator_code"])) == (None, True)
     assert "no join token was created: the disk is full" in result.stderr
-
-
-def test_an_earlier_daemon_tells_only_seeds_and_key(daemon, meshctl):
-    daemon.answers["GET /v1/members"] = (200, [ME])
-    daemon.answers["GET /v1/token"] = (200, {"seeds": CARRIED.seeds, "key": KEY})
-    assert decode(meshctl("token", "--shared").stdout) == Token(CARRIED.seeds, KEY)
 
 
 def test_join_reports_a_refused_token_whatever_its_wording(daemon, meshctl):
