@@ -22,6 +22,7 @@ from meshd.alarms import AlarmKind
 from meshd.api import metricsport, server
 from meshd.config import PROBE_PERIOD_S, Settings
 from meshd.errors import MeshdError, Unavailable
+from meshd.features.bridges import ports
 from meshd.features.endpoints import adopt, detach, hostaccess, lan
 from meshd.features.hosts import invitations, ownaddress, vm_snapshot
 from meshd.features.hosts.feature import HostsFeature
@@ -31,6 +32,7 @@ from meshd.features.policy.enforce import ledger
 from meshd.messages import News
 from meshd.model import HostFacts, Kind
 from meshd.runtimes.cni.server import open_cni_server
+from meshd.runtimes.docker import binding
 from meshd.runtimes.docker.feature import DockerFeature
 from meshd.runtimes.docker.server import DockerServer
 from meshd.system.agent import housekeeping
@@ -145,10 +147,8 @@ async def _serve(
         features.kubernetes.enforcer.at_start()
         # Delete devices left by interrupted attaches.
         await lan.delete_unused_vlans(cluster, features.endpoints.adoption)
-        if cluster.bridges:
-            await features.bridges.recover()
-        if any(cluster.store.live(Kind.DOCKER_NETWORK)):
-            await features.docker.reserve_aux_addresses()
+        await ports.recover_unconfirmed_port(cluster)
+        binding.reserve_all_aux_addresses(cluster)
         api = await server.open_api_server(
             daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api"), daemon.cluster.peers
         )
@@ -192,8 +192,7 @@ async def _serve(
         await _wait_for_shutdown(cluster, features.hosts)
         notify("STOPPING=1")
         await api.stop()
-        if cluster.bridges:  # after the API has stopped, so that no request can add another port
-            await features.bridges.stop()
+        await ports.stop(cluster)  # after the API has stopped, so that no request can add another port
         if plugin is not None:
             await plugin.stop()
         await cni_server.stop()

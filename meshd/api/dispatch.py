@@ -10,14 +10,13 @@ import structlog
 import trio
 
 from meshd.errors import Forbidden, MeshdError, NotFound
-from meshd.features.base import Feature, load_routes
+from meshd.features.base import Feature
 from meshd.system.agent.peers import PeerTransports
 from meshd.system.http.body import decode
 from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.errors import WrongMethod
 from meshd.system.http.exchange import Request, Response, write_audit_entry
 from meshd.system.http.route import QUOTED_MAX_CHARS, RequestContext, Route
-from meshd.system.process.ondemand import DeferredHandlers
 
 
 class ApiDispatcher:
@@ -35,25 +34,14 @@ class ApiDispatcher:
         log: Any = None,
     ) -> None:
         self._peers = peers
-        self._by_resource: dict[str, list[tuple[Feature, Route | DeferredHandlers[Route]]]] = {}
-        for feature in features:
-            for entry in feature.routes:
-                names = (
-                    entry.names if isinstance(entry, DeferredHandlers) else [resource_path_prefix(entry.path)]
-                )
-                for name in names:
-                    self._by_resource.setdefault(name, []).append((feature, entry))
+        self._feature_of = {route: feature for feature in features for route in feature.routes}
         self.access = access
         self.log = log if log is not None else structlog.get_logger("meshd.api")
 
     async def handle(self, request: Request) -> Response:
         """Handle one request. Raises MeshdError. Changes and denied requests go to the audit log."""
         started = trio.current_time()
-        feature_of: dict[Route, Feature] = {}
-        for feature, entry in self._by_resource.get(resource_path_prefix(request.path), ()):
-            for candidate in await load_routes([entry]):
-                feature_of[candidate] = feature
-        route, path_value = find_route(feature_of, request.method, request.path)
+        route, path_value = find_route(self._feature_of, request.method, request.path)
 
         def write_audit_log(result: str, error: str = "") -> None:
             if route.verb:
@@ -73,7 +61,7 @@ class ApiDispatcher:
 
         try:
             self._authorise(route, request)
-            answer = partial(route.answer, feature_of[route], RequestContext(request, path_value))
+            answer = partial(route.answer, self._feature_of[route], RequestContext(request, path_value))
             response = await (self._peers.retry_if_behind(answer) if self._peers else answer())
         except MeshdError as error:
             write_audit_log(error.code, error.what)
@@ -119,11 +107,6 @@ def audited_object_name(request: Request, route: Route) -> str:
     values = (fields.network, fields.bridge, fields.name, fields.interface, path, fields.host)
     words = [word for word in values if isinstance(word, str)]
     return " ".join(words)[:QUOTED_MAX_CHARS]
-
-
-def resource_path_prefix(path: str) -> str:
-    """Return a path's first two segments, such as /v1/networks."""
-    return "/".join(path.split("/", 3)[:3])
 
 
 def _segment_matches(pattern: str, segment: str) -> bool:

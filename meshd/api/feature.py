@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 
+from meshd.api import report
 from meshd.api.metrics import (
     KINDS,
     MetricsPage,
@@ -23,8 +24,6 @@ from meshd.features.networks import networks
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.eventlog import ClusterEventReporter
 from meshd.system.agent.hooks import Hooks
-from meshd.system.agent.query import Handler
-from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("ready", "1 once the daemon has adopted the kernel's state and started gossip.",
@@ -119,12 +118,6 @@ class ApiFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' requests for this host's diagnostic files."""
-        yield Hooks(queries=[DeferredHandlers(("report",), self._handlers)])
-
-    @on_demand
-    async def _handlers(self) -> list[Handler]:
-        from meshd.api import report
-
         files = partial(
             report.local_diagnostic_files,
             self.cluster,
@@ -133,4 +126,4 @@ class ApiFeature(Feature):
             self.metrics_page,
             self.examiner,
         )
-        return [report.QUERY.make_handler(lambda _: files())]
+        yield Hooks(queries=[report.QUERY.make_handler(lambda _: files())])

@@ -4,9 +4,12 @@ prometheus_client is imported on the first request, because it pulls in a web se
 megabytes.
 """
 
+import importlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
+
+import trio
 
 from meshd import __version__
 from meshd.core.node import Node
@@ -16,7 +19,6 @@ from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.http.exchange import Response
-from meshd.system.process.ondemand import on_demand
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 KINDS = ("link", "addr", "route", "rule", "fdb", "neigh", "nft")
@@ -30,23 +32,24 @@ class MetricsPage:
 
     def __init__(self, features: Sequence[Feature]) -> None:
         self._features = features
+        self._is_library_imported = False
 
-    @on_demand
     async def response(self) -> Response:
         """Answer a request for the metrics."""
-        import prometheus_client.core  # noqa: F401 - for render and collect
-
+        if not self._is_library_imported:  # in a thread, so that gossip continues
+            await trio.to_thread.run_sync(importlib.import_module, "prometheus_client.core")
+            self._is_library_imported = True
         return Response(body=self.render(), content_type=CONTENT_TYPE)
 
     def render(self) -> bytes:
         """Return all metrics in Prometheus' text format."""
-        from prometheus_client import generate_latest
+        from prometheus_client import generate_latest  # noqa: PLC0415
 
         return generate_latest(self)
 
     def collect(self) -> Iterator[Any]:
         """Yield every metric."""
-        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
+        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily  # noqa: PLC0415
 
         yield InfoMetricFamily("meshd", "Version of the daemon.", {"version": __version__})
         for feature, metric in ((each, metric) for each in self._features for metric in each.metrics):

@@ -8,10 +8,10 @@ import msgspec
 import trio
 
 from meshd import __version__
+from meshd.api import openapi, report
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape
 from meshd.assembly import FEATURES
-from meshd.features.base import load_routes
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.events import Event, EventBus
 from meshd.system.http.exchange import NDJSON, Response
@@ -24,7 +24,6 @@ from meshd.system.http.route import (
     Route,
     json_response,
 )
-from meshd.system.process.ondemand import on_demand
 
 FOLLOW = QueryParameter("follow", "1 keeps the response open and streams new events.", SWITCH)
 
@@ -63,12 +62,9 @@ async def _get_metrics(
     return await metrics_page.response()
 
 
-@on_demand
 async def _get_openapi(call: RequestContext) -> dict[str, Any]:
     """Get the OpenAPI description of this API."""
-    from meshd.api import openapi
-
-    return await trio.to_thread.run_sync(openapi.build_openapi_document, await all_routes())
+    return await trio.to_thread.run_sync(openapi.build_openapi_document, ALL_ROUTES)
 
 
 async def _get_version(call: RequestContext) -> VersionShape:
@@ -100,11 +96,8 @@ async def _stream_event_lines(bus: EventBus) -> AsyncGenerator[bytes, None]:
             yield _event_line(event)
 
 
-@on_demand
 async def _get_report(cluster: Cluster, call: RequestContext) -> dict[str, dict[str, str]]:
     """Collect diagnostic files, by host name and file name. They contain no keys."""
-    from meshd.api import report
-
     hosts = cluster.alive() if call.switch("all") else [cluster.me]
     return await report.collect_files_from_hosts(cluster, hosts)
 
@@ -118,8 +111,4 @@ OWN_ROUTES = (
     Route("GET", "/v1/events", _list_events, query=(FOLLOW,)),
     Route("GET", "/v1/report", _get_report, query=(ALL_HOSTS,)),
 )
-
-
-async def all_routes() -> list[Route]:
-    """Load and return every route of the API."""
-    return await load_routes([*OWN_ROUTES, *(entry for feature in FEATURES for entry in feature.routes)])
+ALL_ROUTES = (*OWN_ROUTES, *(route for feature in FEATURES for route in feature.routes))

@@ -1,13 +1,12 @@
 """How a package declares what it adds to the daemon. assembly.py builds all features."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 from meshd.model import NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, RecordUpdate
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import DeferredHandlers, preload_function_imports
 
 F = TypeVar("F")
 P = TypeVar("P", bound="Part")
@@ -44,7 +43,7 @@ class Feature:
     metrics belong to the class, so that the manual can list them without a running daemon.
     """
 
-    routes: ClassVar[Sequence[Route | DeferredHandlers[Route]]] = ()
+    routes: ClassVar[Sequence[Route]] = ()
     """A handler's parameters before ``call`` receive the feature's attributes of the same names."""
     metrics: ClassVar[Sequence[Metric[Any]]] = ()
     editable: ClassVar[Mapping[int, EditableRecordKind]] = {}  # by record kind
@@ -62,10 +61,10 @@ class Part(Protocol):
 
 
 class LazyPart(Generic[P]):
-    """A part of a feature that has no imports, tasks or periodic jobs until a record or a request needs it.
+    """A part of a feature that has no rules, tasks or periodic jobs until a record or a request needs it.
 
-    ``build`` imports and creates the part. ``needed_by`` maps record kinds to functions that say whether a
-    record's body needs it. ``Cluster.add_hooks`` lists the limits on the part's hooks.
+    ``build`` creates the part. ``needed_by`` maps record kinds to functions that say whether a record's body
+    needs it. ``Cluster.add_hooks`` lists the limits on the part's hooks.
     """
 
     def __init__(
@@ -83,26 +82,20 @@ class LazyPart(Generic[P]):
             self._part = self._build()
             yield from self._part.hooks()
         else:
-            yield Hooks(on_record=dict.fromkeys(self._needed_by, self._load_if_record_needs_it))
+            yield Hooks(on_record=dict.fromkeys(self._needed_by, self._add_if_record_needs_it))
 
-    async def get(self) -> P:
+    def get(self) -> P:
         """Return the part. The first call adds it to the running daemon."""
         if self._part is None:
-            await preload_function_imports(self._build)
-        if self._part is None:  # another task may have built it during the import
             self._part = self._build()
             for hooks in self._part.hooks():
                 self._cluster.add_hooks(hooks)
         return self._part
 
-    def _load_if_record_needs_it(self, change: RecordUpdate) -> None:
+    def _add_if_record_needs_it(self, change: RecordUpdate) -> None:
         if self._part is None and change.body is not None and self._needed_by[change.key.kind](change.body):
-            self._cluster.tasks.background(self.get)
+            # Not at once: the store may have further changes that the lookup tables do not reflect yet.
+            self._cluster.tasks.background(self._add)
 
-
-async def load_routes(entries: Iterable[Route | DeferredHandlers[Route]]) -> list[Route]:
-    """Return the routes that entries of ``Feature.routes`` stand for."""
-    routes: list[Route] = []
-    for each in entries:
-        routes += await each.load() if isinstance(each, DeferredHandlers) else [each]
-    return routes
+    async def _add(self) -> None:
+        self.get()

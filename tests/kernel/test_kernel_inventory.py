@@ -15,9 +15,9 @@ async def test_the_tables_of_all_features_use_exactly_the_listed_resources(netns
     rulesets = [transit.ForwardingGuardTable()]
     monkeypatch.setattr(FakeReconciler, "manage", lambda _, ruleset: rulesets.append(ruleset))
     features = World().hosts[0].features
-    await features.lan_address.part.get()
-    await features.docker.second_copies.get()
-    await features.guests.part.get()
+    features.lan_address.part.get()
+    features.docker.second_copies.get()
+    features.guests.part.get()
     script = [firewall.render(gossip_port=GOSSIP_PORT, vxlan_port=VXLAN_PORT)]
     script += [each.text(f"meshd_{each.name}") for each in rulesets]
     netns.run("nft", "-f", "-", input="\n".join(script))

@@ -16,6 +16,7 @@ from meshctl.setup import install
 from meshd import config
 from meshd.api import metrics
 from meshd.api.feature import ApiFeature
+from meshd.api.routes import ALL_ROUTES
 from meshd.assembly import FEATURES
 from meshd.core.state.networks import docker, request
 from meshd.features.endpoints.request import Netns
@@ -25,7 +26,6 @@ from meshd.runtimes.docker.cnm import driver as cnmdriver
 from meshd.runtimes.docker.cnm import plugin
 from meshd.system.http import errors
 from tests.offered import lists
-from tests.support import preload
 
 ROOT = Path(__file__).parents[2]
 
@@ -35,7 +35,7 @@ ROOT = Path(__file__).parents[2]
 
 def http() -> Iterator[str]:
     """Tell of the API's routes, who may use them, what they take and answer; of errors, their code and status."""
-    for route in preload.ROUTES:
+    for route in ALL_ROUTES:
         at = f"{route.method} {route.path.replace(f'{{{route.path_variable_name}}}', '{}')}"
         yield f"{at}: for root" if route.needs_root else f"{at}: for group meshd"
         yield from (f"{at}?{parameter.name}=" for parameter in route.query)

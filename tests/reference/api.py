@@ -3,9 +3,9 @@
 import json
 
 from meshd.api import openapi
+from meshd.api.routes import ALL_ROUTES
 from meshd.system.http import errors
 from tests.reference.markdown import code, document, table
-from tests.support.preload import ROUTES
 
 INTRODUCTION = """
 Each daemon serves an HTTP API on the Unix socket `/run/meshd/api.sock`. `meshctl` uses nothing else to talk to it, and
@@ -36,12 +36,12 @@ The code decides the HTTP status; any other code has status 500.
 
 
 def description() -> str:
-    return json.dumps(openapi.build_openapi_document(ROUTES), indent=1) + "\n"
+    return json.dumps(openapi.build_openapi_document(ALL_ROUTES), indent=1) + "\n"
 
 
 def page() -> str:
     rows = []
-    for path, operations in openapi.build_openapi_document(ROUTES)["paths"].items():
+    for path, operations in openapi.build_openapi_document(ALL_ROUTES)["paths"].items():
         for method, operation in operations.items():
             query = [each["name"] for each in operation.get("parameters", ()) if each["in"] == "query"]
             text = f"{operation['summary']} {operation.get('description', '')}"

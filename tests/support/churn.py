@@ -45,7 +45,7 @@ async def network(world, number, driver="overlay"):
 async def client(world, number):
     """Add a WireGuard client to the network blue, attach it as the helper would, and remove it."""
     one, id_ = world.hosts[0], _id(f"client{number}")
-    ctx = await one.features.clients.part.get()
+    ctx = one.features.clients.part.get()
     record = Client(networks.find_by_name_or_id(one, "blue").id, one.me, f"laptop{number}", id_ * 2, 17950)
     await one.writer.commit([ctx.table.item(id_, record)])
     await ctx.keeper.attach(id_, Netns(100 + number))

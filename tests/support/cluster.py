@@ -14,7 +14,6 @@ from meshd.model import Address
 from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster, IoDrivers
 from meshd.system.agent.events import EventBus
-from tests.support.preload import finish
 from tests.support.transport import Unplugged
 
 BOOT = "11111111-2222-3333-4444-555555555555"
@@ -53,7 +52,7 @@ def build_cluster(
         bound=Address.unpack(facts.address, facts.port), connect=connect,
     )  # fmt: skip
     daemon = startup.assemble_daemon(cluster, Seeds([]), key)
-    finish(daemon.features.docker.load()).dns_proxies.expected = False  # these hosts have no helper unit
+    daemon.features.docker.load().dns_proxies.expected = False  # these hosts have no helper unit
     return with_features(daemon)
 
 

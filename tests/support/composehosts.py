@@ -204,7 +204,7 @@ class Machine:
         return self.disk / self.db.source / "table"
 
     async def is_disconnected(self):
-        return bool((await self.cluster.features.docker.second_copies.get()).ruleset.wanted())
+        return bool((self.cluster.features.docker.second_copies.get()).ruleset.wanted())
 
     async def resolve(self, name):
         """Return the containers' addresses to which a name leads this host's caller."""
@@ -239,7 +239,7 @@ class Fleet:
         self._replace_docker(folder, monkeypatch)
         self.current.client.post("networks", body={"name": NETWORK})
         for each in self.machines:
-            in_daemon(each.cluster.features.docker.second_copies.get)
+            trio.from_thread.run_sync(each.cluster.features.docker.second_copies.get)
             in_daemon(each.connect, "app")
 
     def _replace_docker(self, folder, monkeypatch):

@@ -25,7 +25,7 @@ async def docker_hosts(folder, count=3):
     for number, name in enumerate(("wiki", "blog"), 1):
         await blue(hosts[0], name, subnets=(f"10.{number}.0.0/16",))
     for host in hosts:
-        ctx, host.docker_files = await host.features.docker.load(), DataDir(folder / host.name)
+        ctx, host.docker_files = host.features.docker.load(), DataDir(folder / host.name)
         for name in ("wiki", "blog"):
             assert (
                 await Engine(host).create(id_of(name), options={"network": name}, ipam={"network": name})

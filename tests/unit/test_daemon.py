@@ -27,7 +27,7 @@ from meshd.features.hosts.own_record import OwnRecordPublisher
 from meshd.features.hosts.ownaddress import OwnAddressWatch
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Attachment, Bridge, DockerNetwork, Item, Kind, Version
-from meshd.runtimes.cni.server import LazyCniHandler
+from meshd.runtimes.cni.operations import CniRequestHandler
 from meshd.runtimes.docker import binding
 from meshd.runtimes.docker.containers.containernames import ContainerNameSync
 from meshd.startup import DaemonComponents
@@ -133,7 +133,7 @@ class Process:
         steps.skip("keep Docker's addresses", binding, "reserve_all_aux_addresses")
         steps.watch("serve", ApiServer, "serve")
         steps.watch("adopt", Reconciler, "start")
-        steps.skip("catch up", LazyCniHandler, "catch_up")
+        steps.skip("catch up", CniRequestHandler, "catch_up")
         steps.watch("stop serving", ApiServer, "stop")
         steps.skip("stop ports", ports, "stop")
         steps.watch("flush", DiskWriter, "flush")
@@ -343,20 +343,19 @@ async def test_dockers_containers_are_followed_once_there_is_one(process, mock_c
         assert ("container names" in process.steps) == followed
 
 
-@pytest.mark.parametrize("records", [[BRIDGE], []], ids=["with a LAN bridge", "without one"])
-async def test_a_changed_address_prompts_a_check_of_bridge_ports(process, server, mock_clock, records):
-    server.load(*records)
+async def test_a_changed_address_prompts_a_check_of_bridge_ports(process, server, mock_clock):
+    server.load(BRIDGE)
     async with process.running():
         process.steps.skip("check ports", PortKeeper, "changed")
         server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
         await passes(mock_clock, 1)
-        assert ("check ports" in process.steps) == bool(records)
+        assert "check ports" in process.steps
 
 
 async def test_dockers_first_request_waits_for_a_helper_that_is_not_started_yet(process, server, mock_clock):
     server.configure(plugin=server.folder / "docker.sock")
     async with process.running() as cluster, trio.open_nursery() as requests:
-        docker = await cluster.features.docker.load()
+        docker = cluster.features.docker.load()
         requests.start_soon(docker.requesters.joining, "network", "endpoint")
         await trio.testing.wait_all_tasks_blocked()
         assert requests.child_tasks

@@ -10,8 +10,8 @@ import pytest
 from meshctl.commands.cluster import members
 from meshctl.compose.deploy import steps
 from meshctl.compose.remote import hosts, session
+from meshd.api.routes import ALL_ROUTES
 from tests.offered import commands, daemon, lists, worker
-from tests.support import preload
 
 
 class Silent(msgspec.Struct):
@@ -35,7 +35,7 @@ def test_a_flag_that_takes_more_than_before_breaks_nothing(monkeypatch):
 
 
 def test_a_route_that_is_gone_is_named(monkeypatch):
-    monkeypatch.setattr(preload, "ROUTES", [each for each in preload.ROUTES if each.path != "/v1/version"])
+    monkeypatch.setattr(daemon, "ALL_ROUTES", [each for each in ALL_ROUTES if each.path != "/v1/version"])
     assert lists.gone("http", daemon.http()) == [
         "GET /v1/version answers version: string",
         "GET /v1/version: for group meshd",
@@ -45,10 +45,8 @@ def test_a_route_that_is_gone_is_named(monkeypatch):
 def test_a_key_of_an_answer_that_is_gone_is_named(monkeypatch):
     async def silent(call) -> Silent: ...
 
-    changed = [
-        each._replace(handler=silent) if each.path == "/v1/version" else each for each in preload.ROUTES
-    ]
-    monkeypatch.setattr(preload, "ROUTES", changed)
+    changed = [each._replace(handler=silent) if each.path == "/v1/version" else each for each in ALL_ROUTES]
+    monkeypatch.setattr(daemon, "ALL_ROUTES", changed)
     assert lists.gone("http", daemon.http()) == ["GET /v1/version answers version: string"]
 
 

@@ -2,7 +2,7 @@
 
 import hashlib
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Annotated
 
@@ -28,7 +28,7 @@ ATTEMPTS = 8
 _EXPORT = "# meshctl export "  # and a digest of the export
 _TOO_LARGE = f"is larger than {APPLY_FILE_MAX_BYTES >> 20} MiB"
 
-NewRun = Callable[[Rollout, Ownership, bool], Awaitable[ManifestRunState]]  # the last argument is ``prune``
+NewRun = Callable[[Rollout, Ownership, bool], ManifestRunState]  # the last argument is ``prune``
 
 
 class ApplyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -75,11 +75,11 @@ async def _apply_file(
         raise BadRequest("--prune cannot be combined with --keep-extra", "omit one of them", unchanged=True)
     offline = offline_hosts(cluster, call)
 
-    async def start() -> ManifestRunState:
+    def start() -> ManifestRunState:
         ownership = Ownership(cluster, body.path, "remove" if body.prune else body.extra)
-        return await new_run(Rollout(cluster, offline), ownership, body.prune)
+        return new_run(Rollout(cluster, offline), ownership, body.prune)
 
-    run = await start()
+    run = start()
     top = await trio.to_thread.run_sync(_read, run, body)
     async with nullcontext() if body.dry_run else cluster_lock.held("apply", WAIT_S), edit_lock:
         await cluster.peers.catch_up()  # an object that this host has not heard of could not be removed
@@ -136,7 +136,7 @@ async def _plan_changes(run: ManifestRunState, top: TomlTable) -> None:
 
 
 async def _execute_with_retry(
-    start: Callable[[], Awaitable[ManifestRunState]], run: ManifestRunState, body: ApplyRequest
+    start: Callable[[], ManifestRunState], run: ManifestRunState, body: ApplyRequest
 ) -> ManifestRunState:
     """Make the changes, and plan again if a concurrent command got in their way. Return the last run."""
     attempts = 0
@@ -148,7 +148,7 @@ async def _execute_with_retry(
         except (Conflict, NotFound) as error:
             attempts += 1
             try:
-                run = await start()
+                run = start()
                 await _plan_changes(run, await trio.to_thread.run_sync(_read, run, body))
             except MeshdError:
                 raise error from None  # only this error says that the file was applied in part
@@ -181,7 +181,7 @@ async def _export_file(
     cluster: Cluster, new_run: NewRun, edit_lock: trio.Lock, call: RequestContext
 ) -> Exported:
     """Write the networks, services, clients, DNS records and policy as a file."""
-    run = await new_run(Rollout(cluster), Ownership(cluster), False)
+    run = new_run(Rollout(cluster), Ownership(cluster), False)
     output = TomlWriter()
     for section in run.sections:
         await section.fetch()

@@ -3,16 +3,14 @@
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar
+from typing import ClassVar, Literal, TypeVar
 
 import msgspec
 
+from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.ownership import ObjectKey, Ownership
+from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.system.agent.rollout import Rollout
-
-if TYPE_CHECKING:
-    from meshd.features.apply.output import TomlWriter
-    from meshd.features.apply.ownership import ObjectKey, Ownership
-    from meshd.features.apply.tables import SourceFile, TomlTable
 
 S = TypeVar("S", bound="Section")
 Action = Literal["add", "change", "remove"]
@@ -50,7 +48,7 @@ Steps = Mapping[ApplyStage, Callable[[], Awaitable[None]]]
 class ManifestRunState:
     """The state that the sections share during one export, or one attempt to apply a file."""
 
-    def __init__(self, rollout: Rollout, ownership: "Ownership", *, prune: bool) -> None:
+    def __init__(self, rollout: Rollout, ownership: Ownership, *, prune: bool) -> None:
         self.rollout = rollout
         self.ownership = ownership  # decides about the objects that the file does not have, without ``prune``
         self.prune = prune  # all objects that the file does not have are to be removed
@@ -63,7 +61,7 @@ class ManifestRunState:
         """Return another feature's section, which must precede the caller's (meshd/assembly.py)."""
         return next(each for each in self.sections if isinstance(each, form))
 
-    def concerns(self, key: "ObjectKey") -> bool:
+    def concerns(self, key: ObjectKey) -> bool:
         """Return whether the file has, or had, a network or a DNS name, or removes any of its objects."""
         return self.prune or self.ownership.concerns(key)
 
@@ -92,7 +90,7 @@ class Section(ABC):
     keys: ClassVar[tuple[str, ...]]
 
     @abstractmethod
-    def read(self, top: "TomlTable") -> None:
+    def read(self, top: TomlTable) -> None:
         """Parse the section's keys. Runs in a thread, so it must not read the cluster's state."""
 
     async def fetch(self) -> None:  # noqa: B027 - it is optional
@@ -103,10 +101,10 @@ class Section(ABC):
         """Take a snapshot of the objects that exist. All sections do so at the same instant."""
 
     @abstractmethod
-    async def compare(self, source: "SourceFile") -> None:
+    async def compare(self, source: SourceFile) -> None:
         """Work out the changes, and report them. Raise errors within ``source.at``."""
 
-    async def check(self, source: "SourceFile") -> None:  # noqa: B027 - it is optional
+    async def check(self, source: SourceFile) -> None:  # noqa: B027 - it is optional
         """Raise an error unless the changes can be made, now that those of all sections are known."""
 
     @abstractmethod
@@ -117,7 +115,7 @@ class Section(ABC):
         """Have the hosts confirm the file's restrictions, including those that an earlier run has written."""
 
     @abstractmethod
-    def export(self, output: "TomlWriter") -> None:
+    def export(self, output: TomlWriter) -> None:
         """Write the snapshot, sorted so that the same state gives the same text. Runs in a thread."""
 
     def omissions(self) -> Iterable[str]:

@@ -17,7 +17,7 @@ from meshd.system.http.route import CreateResult, QueryParameter, RequestContext
 
 async def _list_clients(part: LazyPart[ClientContext], call: RequestContext) -> list[ClientShape]:
     """List the WireGuard clients of all hosts."""
-    return await listing.list_all(await part.get())
+    return await listing.list_all(part.get())
 
 
 async def _add_client(
@@ -27,14 +27,14 @@ async def _add_client(
 
     The caller creates the client's key pair, and sends only the public key.
     """
-    return CreateResult(*await add(await part.get(), body))
+    return CreateResult(*await add(part.get(), body))
 
 
 async def _move_client(
     part: LazyPart[ClientContext], call: RequestContext, body: ClientMoveRequest
 ) -> SettingsShape:
     """Give a WireGuard client of this host a new address, if its present one is in a retired subnet."""
-    return await move(await part.get(), body)
+    return await move(part.get(), body)
 
 
 async def _remove_client(part: LazyPart[ClientContext], call: RequestContext) -> ClientRemovedShape:
@@ -42,14 +42,14 @@ async def _remove_client(part: LazyPart[ClientContext], call: RequestContext) ->
 
     The request succeeds only once the client's host has cut it off.
     """
-    return await removal.remove(await part.get(), call.request.query["network"], call.path_value)
+    return await removal.remove(part.get(), call.request.query["network"], call.path_value)
 
 
 async def _attach_client(
     part: LazyPart[ClientContext], resolver: Resolver, call: RequestContext, body: Netns
 ) -> AttachedShape:
     """Attach a namespace as the endpoint of the client with this id. This is for `meshctl client serve`."""
-    ctx = await part.get()
+    ctx = part.get()
     id_ = next((each for each in ctx.table if text_id(each) == call.path_value), None)
     if id_ is None:
         raise NotFound(f"no client has the id {call.path_value[:80]!r}")

@@ -1,8 +1,8 @@
-"""The parts of the daemon that a diagnosis reads. The diagnosis itself is loaded on demand."""
+"""The parts of the daemon that a diagnosis reads."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from types import NoneType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.rulings import Judge, PolicyVerdict
@@ -10,15 +10,12 @@ from meshd.features.dns.server import Resolver
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.monitor.local import LocalChecks
 from meshd.features.monitor.prober import DataPathProber
+from meshd.features.policy.explain.kubeservices import ServiceCall
 from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
-if TYPE_CHECKING:
-    from meshd.features.policy.explain.kubeservices import ServiceCall
-
-# The answer is Unix time in milliseconds. Loading its handler on demand would distort the measurement.
-CLOCK = Query("clock", NoneType, int)
+CLOCK = Query("clock", NoneType, int)  # the answer is Unix time in milliseconds
 
 
 class DoctorContext(NamedTuple):

@@ -8,6 +8,7 @@ from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
 from meshd.features.apply.section import ManifestRunState, Section
 from meshd.features.base import EditableRecordKind, Feature, Metric
+from meshd.features.dns.manifest import DnsSection
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.routes import ROUTES
 from meshd.features.dns.server import Resolver
@@ -15,7 +16,6 @@ from meshd.model import Endpoint, Kind, Network, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.reports import ForeignDevicesChanged
-from meshd.system.process.ondemand import on_demand
 
 
 class DnsFeature(Feature):
@@ -48,11 +48,8 @@ class DnsFeature(Feature):
         ),
     )
 
-    @on_demand
-    async def manifest(self, run: ManifestRunState) -> Section:
+    def manifest(self, run: ManifestRunState) -> Section:
         """Return the section for static names in `apply` and `export`."""
-        from meshd.features.dns.manifest import DnsSection
-
         return DnsSection(run, self.cluster, self.static_names)
 
     def hooks(self) -> Iterator[Hooks]:

@@ -9,7 +9,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import structlog
 import trio
@@ -23,6 +23,7 @@ from meshd.features.dns import outage, replyrules
 from meshd.features.dns.blocklist import OutageBlocklist
 from meshd.features.dns.directory import NameDirectory
 from meshd.features.dns.otherbridges import DockerBridgeWatcher
+from meshd.features.dns.proxy import Proxy
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.redirect import DnsRedirectRuleset
 from meshd.features.dns.relay import Route
@@ -37,9 +38,6 @@ from meshd.system.agent.reports import AuxiliaryObjectsRepaired, ForeignDevicesC
 from meshd.system.agent.sockets import bind
 from meshd.system.kernel.firewall import nameserver
 from meshd.system.kernel.firewall.redirected import Flows
-
-if TYPE_CHECKING:
-    from meshd.features.dns.proxy import Proxy
 
 log = structlog.get_logger("meshd.dns")
 

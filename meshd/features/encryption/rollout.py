@@ -24,7 +24,7 @@ from meshd.model import HostId, Network, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.queries import query_hosts, query_live_hosts
-from meshd.system.agent.query import Handler, Query
+from meshd.system.agent.query import Query
 
 CONFIRM = Query("encryption-confirm", NetworkId, bool, timeout_s=20.0)
 
@@ -43,20 +43,11 @@ class EncryptionRollout:
         self._cluster = cluster
         self._served = served
         self._narrow_paths = narrow_paths
-        self._tester = TunnelTester(cluster, rules)
+        self.tester = TunnelTester(cluster, rules)
 
     def hooks(self) -> Iterator[Hooks]:
         """Yield the hooks of the tunnel test."""
-        return self._tester.hooks()
-
-    def handlers(self) -> list[Handler]:
-        """Return the handlers of the queries."""
-        return [
-            tunneltest.BEGIN.make_handler(self._tester.begin),
-            tunneltest.PROBE.make_handler(self._tester.probe),
-            tunneltest.END.make_handler(self._tester.end),
-            CONFIRM.make_handler(self._confirm_here),
-        ]
+        return self.tester.hooks()
 
     async def check(self, id_: NetworkId) -> None:
         """Raise Unavailable unless all hosts that use a network could encrypt it."""
@@ -173,7 +164,7 @@ class EncryptionRollout:
         what = f"network {network.name} is not in use on {cluster.host_names(errors)}"
         return [f"{what}, which could not confirm the encryption: {min(errors.values())}"]
 
-    async def _confirm_here(self, id_: NetworkId) -> bool:
+    async def confirm_here(self, id_: NetworkId) -> bool:
         """Return once this host encrypts a network, and would after a restart. Raises MeshdError."""
         cluster = self._cluster
         while not (id_ in cluster.networks and encrypted.is_encrypted(cluster.networks[id_])):  # noqa: ASYNC110

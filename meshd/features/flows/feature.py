@@ -1,7 +1,7 @@
 """Connects the list of flows to the daemon."""
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 import trio
@@ -10,28 +10,20 @@ from meshd.core.plan.endpoint_kinds import EndpointKind, kind_of
 from meshd.core.state.store import Change
 from meshd.features.base import Feature
 from meshd.features.dns.directory import NameDirectory
+from meshd.features.flows.report import QUERY, answer_flow_query
+from meshd.features.flows.routes import ROUTES
 from meshd.features.policy.audit.recorder import DeniedFlowRecorder
 from meshd.features.policy.context import PolicyContext
 from meshd.model import Endpoint, Kind
 from meshd.system.agent.hooks import Hooks
-from meshd.system.agent.query import Handler
-from meshd.system.http.route import Route
-from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 ENDED_MAX = 1000
-
-
-@on_demand
-async def _load_api_routes() -> Sequence[Route]:
-    from meshd.features.flows.routes import ROUTES
-
-    return ROUTES
 
 
 class FlowsFeature(Feature):
     """Reports the connections that the policy's nftables table tracks."""
 
-    routes = (DeferredHandlers(("/v1/flows",), _load_api_routes),)
+    routes = ROUTES
 
     def __init__(
         self,
@@ -51,20 +43,6 @@ class FlowsFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' queries, and remember the endpoints that end."""
-        yield Hooks(
-            on_record=dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), self._remember_ended_endpoint),
-            queries=[DeferredHandlers(("flows",), self._handlers)],
-        )
-
-    def _remember_ended_endpoint(self, change: Change) -> None:
-        gone = change.former
-        if change.body is None and isinstance(gone, Endpoint) and kind_of(gone) is not EndpointKind.HOST:
-            self.ended_endpoints.appendleft((gone, self.cluster.clock.wall_ms() / 1000))
-
-    @on_demand
-    async def _handlers(self) -> list[Handler]:
-        from meshd.features.flows.report import QUERY, answer_flow_query
-
         answer = partial(
             answer_flow_query,
             self._policy_ctx,
@@ -73,4 +51,12 @@ class FlowsFeature(Feature):
             self._read_young,
             self._one_reader,
         )
-        return [QUERY.make_handler(answer)]
+        yield Hooks(
+            on_record=dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), self._remember_ended_endpoint),
+            queries=[QUERY.make_handler(answer)],
+        )
+
+    def _remember_ended_endpoint(self, change: Change) -> None:
+        gone = change.former
+        if change.body is None and isinstance(gone, Endpoint) and kind_of(gone) is not EndpointKind.HOST:
+            self.ended_endpoints.appendleft((gone, self.cluster.clock.wall_ms() / 1000))

@@ -42,7 +42,7 @@ async def _attach_guest(
 
     The tap is set up. From then on, it passes frames only to the endpoint, which ends with the tap.
     """
-    ctx = await part.get()
+    ctx = part.get()
     cluster = ctx.endpoint_ctx.cluster
     network = networks.find_by_name_or_id(cluster, body.network)
     checked = await check_request(body, network)
@@ -82,7 +82,7 @@ async def _attach_guest(
 
 async def _detach_guest(part: LazyPart[GuestContext], call: RequestContext) -> GuestDetachedShape:
     """Remove the endpoint of a tap, or stop waiting for its guest. The tap keeps dropping all frames."""
-    ctx = await part.get()
+    ctx = part.get()
     cluster = ctx.endpoint_ctx.cluster
     name = call.path_value
     index = await cluster.reconciler.in_kernel_thread(cluster.kernel.taps.index_of, name)

@@ -7,7 +7,6 @@ from meshd.features.lanaddress.keeper import LanAddressManager
 from meshd.features.lanaddress.lan import LanAddressDriver
 from meshd.features.lanaddress.reporter import LanAddressReporter
 from meshd.features.lanaddress.wanted import ServicesByLanAddress
-from meshd.features.services import lancheck
 from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Kind
@@ -20,19 +19,15 @@ class LanAddressPart:
     """Runs this host's elections, and reports the results of all hosts."""
 
     def __init__(self, cluster: Cluster, service_table: ServiceTable, data_plane: DataPlane) -> None:
-        wanted = ServicesByLanAddress(cluster.me, service_table, data_plane.balancer.publishing)
+        self.wanted = ServicesByLanAddress(cluster.me, service_table, data_plane.balancer.publishing)
         self.lan = LanAddressDriver(cluster)
-        self.keeper = LanAddressManager(cluster, self.lan, wanted, data_plane)
+        self.keeper = LanAddressManager(cluster, self.lan, self.wanted, data_plane)
         data_plane.balancer.rules.defer_until_next_write(
             self.keeper.translate
         )  # so that a restart leaves no gap
-        self.reporter = LanAddressReporter(cluster, service_table, wanted)
-        self.handlers = [
-            lancheck.QUERY.make_handler(self.lan.examine),
-            lancheck.TRANSLATES.make_handler(wanted.translates_port),
-        ]
-        wanted.listeners.append(self.keeper.changed)
-        if cluster.tasks.running:  # claims may have arrived while this code was loading
+        self.reporter = LanAddressReporter(cluster, service_table, self.wanted)
+        self.wanted.listeners.append(self.keeper.changed)
+        if cluster.tasks.running:  # claims may have arrived before this part was added
             self.reporter.report_claim_changes()
 
     def hooks(self) -> Iterator[Hooks]:

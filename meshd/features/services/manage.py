@@ -19,6 +19,7 @@ from meshd.errors import BadRequest, Conflict, NotFound, OldVersion
 from meshd.features.addresses import obtain, space
 from meshd.features.networks import encryption, networks, peer_waits
 from meshd.features.networks.retire import NAMED_MAX
+from meshd.features.services import lancheck
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import records, spec
 from meshd.features.services.model.records import SettingsSource
@@ -29,7 +30,6 @@ from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service, text_first, te
 from meshd.system.agent import unsafe_peers
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.process.ondemand import on_demand
 
 LIST_THEM = "meshctl service ls lists the services"
 # A service on a bridge network gets the highest free address. This limits how many addresses are tried.
@@ -344,17 +344,10 @@ async def _check_ports_addresses_free(
         return []
     warnings = await check_host_ports_free(ctx, network, settings, had)
     if phase is ChangeReason.COMMAND and settings.lan_addresses:
-        warnings += await _check_lan_addresses(ctx, settings)
+        warnings += await lancheck.check_new_lan_addresses(
+            ctx.cluster, ctx.service_table.values(), settings.lan_addresses
+        )
     return warnings
-
-
-@on_demand
-async def _check_lan_addresses(ctx: ServiceContext, settings: Settings) -> list[str]:
-    from meshd.features.services import lancheck
-
-    return await lancheck.check_new_lan_addresses(
-        ctx.cluster, ctx.service_table.values(), settings.lan_addresses
-    )
 
 
 async def check_host_ports_free(

@@ -1,8 +1,7 @@
 """Docker: follows container names and syncs Docker's networks. daemon.py runs the plugin's server."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -11,49 +10,33 @@ from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change
 from meshd.features.base import Feature, LazyPart, Metric
 from meshd.features.diagnose import dockeradvice
+from meshd.features.diagnose.stopped import LAST_RUNS, ContainerLastRun, StoppedContainersQuery
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.hosts.health import crashed_containers
+from meshd.features.networks.obstacles import OBSTACLES
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.reroute.outdated import RouteChanges
 from meshd.features.services.model.table import ServiceTable
-from meshd.model import Attachment, Crashes, EndpointId, Kind, Network, NetworkId
+from meshd.model import Attachment, Crashes, EndpointId, Kind, Network
+from meshd.runtimes.docker.binding import remember_encryption
+from meshd.runtimes.docker.compose import datalocations, projectsurvey, splitprojects, subnetadvice
+from meshd.runtimes.docker.compose.projectsurvey import SURVEY, describe_local_project
+from meshd.runtimes.docker.compose.secondcopies import SecondCopyGuard
+from meshd.runtimes.docker.containers import crashalarms
+from meshd.runtimes.docker.containers.containernames import ContainerNameSync
+from meshd.runtimes.docker.containers.defaultaddress import DefaultBindAddress
+from meshd.runtimes.docker.context import DockerContext
+from meshd.runtimes.docker.helper.helperlink import HelperLink
+from meshd.runtimes.docker.lastruns import list_last_runs
+from meshd.runtimes.docker.moves import list_obstacles
 from meshd.runtimes.docker.networksync import NetworkSync
 from meshd.runtimes.docker.ownership import may_be_dockers
+from meshd.runtimes.docker.routes import ROUTES
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.hooks import Hooks, PeriodicJob
-from meshd.system.agent.query import Handler
-from meshd.system.http.route import Route
-from meshd.system.process.ondemand import DeferredHandlers, on_demand
-
-if TYPE_CHECKING:
-    from meshd.runtimes.docker.compose.secondcopies import SecondCopyGuard
-    from meshd.runtimes.docker.containers.crashalarms import CrashAlarms
-    from meshd.runtimes.docker.context import DockerContext
-    from meshd.runtimes.docker.helper.helperlink import HelperLink
-
-
-@on_demand
-async def _load_routes() -> Sequence[Route]:
-    from meshd.runtimes.docker.routes import ROUTES
-
-    return ROUTES
-
-
-@on_demand
-async def _compose_routes() -> Sequence[Route]:
-    from meshd.runtimes.docker.compose import datalocations, projectsurvey, subnetadvice
-
-    return (*projectsurvey.ROUTES, *datalocations.ROUTES, *subnetadvice.ROUTES)
-
-
-@on_demand
-async def _crash_routes() -> Sequence[Route]:
-    from meshd.runtimes.docker.containers.crashalarms import ROUTES
-
-    return ROUTES
 
 
 def _crash_series(docker: "DockerFeature") -> dict[tuple[str, ...], float]:
@@ -67,9 +50,11 @@ class DockerFeature(Feature):
     """Follows Docker's containers and networks."""
 
     routes = (
-        DeferredHandlers(("/v1/docker",), _load_routes),
-        DeferredHandlers(("/v1/compose",), _compose_routes),
-        DeferredHandlers(("/v1/crashes",), _crash_routes),
+        *ROUTES,
+        *projectsurvey.ROUTES,
+        *datalocations.ROUTES,
+        *subnetadvice.ROUTES,
+        *crashalarms.ROUTES,
     )
     metrics = (
         Metric(
@@ -102,17 +87,12 @@ class DockerFeature(Feature):
         self._in_use = trio.Event()
         self.second_copies = LazyPart(cluster, self._build_second_copy_guard, {Kind.DATA_LOCATION: bool})
         self._crash_alarms = LazyPart(
-            cluster, self._build_crash_alarms, {Kind.CRASHES: lambda crashes: crashes.containers}
+            cluster,
+            partial(crashalarms.CrashAlarms, cluster),
+            {Kind.CRASHES: lambda crashes: crashes.containers},
         )
 
-    def _build_crash_alarms(self) -> "CrashAlarms":
-        from meshd.runtimes.docker.containers.crashalarms import CrashAlarms
-
-        return CrashAlarms(self.cluster)
-
-    def _build_second_copy_guard(self) -> "SecondCopyGuard":
-        from meshd.runtimes.docker.compose.secondcopies import SecondCopyGuard
-
+    def _build_second_copy_guard(self) -> SecondCopyGuard:
         def running() -> dict[str, ComposeIdentity]:
             if self.ctx is None or self._is_docker_down():  # the containers may have ended unnoticed
                 return {}
@@ -134,13 +114,8 @@ class DockerFeature(Feature):
         names = self.ctx.container_names
         return bool(names.docker_silent_s) or (names.is_docker_down() and names.crashes.expects_containers())
 
-    @on_demand
-    async def load(self) -> "DockerContext":
+    def load(self) -> DockerContext:
         """Return the drivers' context. The first call creates it."""
-        from meshd.runtimes.docker.containers.containernames import ContainerNameSync
-        from meshd.runtimes.docker.containers.defaultaddress import DefaultBindAddress
-        from meshd.runtimes.docker.context import DockerContext
-
         if self.ctx is None:
             cluster = self.cluster
             endpoint_ctx = self._endpoint_ctx
@@ -156,13 +131,6 @@ class DockerFeature(Feature):
             )  # fmt: skip
             self._in_use.set()
         return self.ctx
-
-    @on_demand
-    async def reserve_aux_addresses(self) -> None:
-        """At start-up, reserve the auxiliary addresses of this host's Docker networks."""
-        from meshd.runtimes.docker import binding
-
-        binding.reserve_all_aux_addresses(self.cluster)
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow Docker's containers and networks, and answer queries about them."""
@@ -189,46 +157,18 @@ class DockerFeature(Feature):
                 dockeradvice.UNPAUSE_QUERY.make_handler(self._unpause_advice),
                 dockeradvice.HEALTH_LOG_QUERY.make_handler(self._health_log_advice),
                 dockeradvice.LISTENING_QUERY.make_handler(self._listening_addresses),
-                DeferredHandlers(("compose",), self._compose_handlers),
-                DeferredHandlers(("last-runs",), self._last_run_handlers),
-                DeferredHandlers(("dismiss-crashes",), self._dismiss_handlers),
-                DeferredHandlers(("move-obstacles",), self._move_handlers),
+                SURVEY.make_handler(partial(describe_local_project, self.cluster, self._start_helper)),
+                LAST_RUNS.make_handler(self._list_last_runs),
+                crashalarms.DISMISS.make_handler(lambda _: self.load().container_names.crashes.dismiss()),
+                OBSTACLES.make_handler(partial(list_obstacles, self.cluster)),
             ],
         )
 
-    @on_demand
-    async def _compose_handlers(self) -> list[Handler]:
-        from meshd.runtimes.docker.compose.projectsurvey import SURVEY, describe_local_project
+    async def _list_last_runs(self, question: StoppedContainersQuery) -> list[ContainerLastRun]:
+        return await list_last_runs(self.cluster, self._endpoint_ctx.former_addresses, self.ctx, question)
 
-        return [SURVEY.make_handler(partial(describe_local_project, self.cluster, self._start_helper))]
-
-    @on_demand
-    async def _last_run_handlers(self) -> list[Handler]:
-        from meshd.features.diagnose.stopped import LAST_RUNS
-        from meshd.runtimes.docker.lastruns import list_last_runs
-
-        return [
-            LAST_RUNS.make_handler(
-                partial(list_last_runs, self.cluster, self._endpoint_ctx.former_addresses, self.ctx)
-            )
-        ]
-
-    @on_demand
-    async def _dismiss_handlers(self) -> list[Handler]:
-        from meshd.runtimes.docker.containers.crashalarms import DISMISS
-
-        crashes = (await self.load()).container_names.crashes
-        return [DISMISS.make_handler(lambda _: crashes.dismiss())]
-
-    @on_demand
-    async def _move_handlers(self) -> list[Handler]:
-        from meshd.features.networks.obstacles import OBSTACLES
-        from meshd.runtimes.docker.moves import list_obstacles
-
-        return [OBSTACLES.make_handler(partial(list_obstacles, self.cluster))]
-
-    async def _start_helper(self) -> "HelperLink | None":
-        return await (await self.load()).requesters.helper()
+    async def _start_helper(self) -> HelperLink | None:
+        return await self.load().requesters.helper()
 
     def _detect_docker_use(self, change: Change) -> None:
         # A crashed container can outlive its network.
@@ -238,18 +178,12 @@ class DockerFeature(Feature):
 
     async def _follow_containers(self) -> None:
         await self._in_use.wait()
-        await (await self.load()).container_names.run()
+        await self.load().container_names.run()
 
     def _network_changed(self, change: Change) -> None:
         self.network_sync.network_changed(change)
         if self._in_use.is_set() and isinstance(change.body, Network) and is_encrypted(change.body):
-            self.cluster.tasks.background(self._remember_encryption, change.key.id)
-
-    @on_demand
-    async def _remember_encryption(self, network: NetworkId) -> None:
-        from meshd.runtimes.docker.binding import remember_encryption
-
-        await remember_encryption(self.cluster, network)
+            self.cluster.tasks.background(remember_encryption, self.cluster, change.key.id)
 
     def _attachment_changed(self, change: Change) -> None:
         if self.ctx is not None:
@@ -264,20 +198,14 @@ class DockerFeature(Feature):
             names.review()
             has_exited = names.is_docker_down() and not names.docker_silent_s  # a hang ends no container
             await names.crashes.review_outage(is_docker_down=has_exited)
-            await self._update_split_projects_alarm()
-
-    @on_demand
-    async def _update_split_projects_alarm(self) -> None:
-        from meshd.runtimes.docker.compose import splitprojects
-
-        self.cluster.alarms.update(splitprojects.ALARM, splitprojects.split_project_alarm(self.cluster))
+            self.cluster.alarms.update(splitprojects.ALARM, splitprojects.split_project_alarm(self.cluster))
 
     async def _unpause_advice(self, endpoint: EndpointId) -> str:
         container = self.ctx.container_names.describer.paused.get(endpoint) if self.ctx else None
         return dockeradvice.unpause_command(self.cluster.settings.docker, container) if container else ""
 
     async def _listening_addresses(self, request: tuple[EndpointId, int]) -> list[tuple[str, int]]:
-        return await (await self.load()).dns_proxies.listening_addresses(*request)
+        return await self.load().dns_proxies.listening_addresses(*request)
 
     async def _health_log_advice(self, endpoint: EndpointId) -> str:
         container = self.ctx.container_names.describer.unhealthy.get(endpoint) if self.ctx else None

@@ -5,8 +5,6 @@ they ended, even if meshd was down at the time. Other runtimes do not report rem
 found only by name.
 """
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from meshd.core.state import compose
@@ -20,19 +18,17 @@ from meshd.features.diagnose.stopped import (
 )
 from meshd.model import FormerAddress, text_ip
 from meshd.runtimes.docker import binding
+from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.helper.datadir import LOST_EXIT_CODE, SavedContainerConfig, unix_time
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
-if TYPE_CHECKING:
-    from meshd.runtimes.docker.context import DockerContext
-
 
 async def list_last_runs(
     cluster: Cluster,
     formers: FormerAddresses,
-    docker: "DockerContext | None",
+    docker: DockerContext | None,
     question: StoppedContainersQuery,
 ) -> list[ContainerLastRun]:
     """Answer the query LAST_RUNS. Raises Unavailable if stopped and removed containers look alike."""

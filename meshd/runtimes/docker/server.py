@@ -4,12 +4,12 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
 
 from meshd.errors import MeshdError
+from meshd.runtimes.docker.cnm.plugin import CnmApi
 from meshd.runtimes.docker.cnm.responses import response_for_error
 from meshd.runtimes.docker.feature import DockerFeature
 from meshd.system.agent.watchdog import Heartbeat
@@ -17,10 +17,6 @@ from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.exchange import Request, Response
 from meshd.system.http.listen import Listeners, open_listeners
 from meshd.system.http.server import ApiServer, Server
-from meshd.system.process.ondemand import on_demand
-
-if TYPE_CHECKING:
-    from meshd.runtimes.docker.cnm.plugin import CnmApi
 
 log = structlog.get_logger("meshd.api")
 
@@ -79,12 +75,8 @@ class DockerServer:
         self._serving = ApiServer(standing, self._server)
         await self._serving.serve(task_status)
 
-    @on_demand
     async def _handle_request(self, request: Request) -> Response:
-        from meshd.runtimes.docker.cnm.plugin import CnmApi
-
-        ctx = await self._docker.load()
-        self._api = self._api or CnmApi(ctx, self._access)
+        self._api = self._api or CnmApi(self._docker.load(), self._access)
         return await self._api.handle(request)
 
     def _listen(self) -> Listeners | None:

@@ -1,30 +1,22 @@
 """Connects Kubernetes NetworkPolicy to the daemon."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 
 from meshd.features.base import Feature
 from meshd.model import Kind
 from meshd.runtimes.kubernetes import health
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
+from meshd.runtimes.kubernetes.routes import ROUTES
 from meshd.runtimes.kubernetes.verdicts import QUERY, NetworkPolicyJudge
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, PeriodicJob
-from meshd.system.http.route import Route
-from meshd.system.process.ondemand import DeferredHandlers, on_demand
-
-
-@on_demand
-async def _load_api_routes() -> Sequence[Route]:
-    from meshd.runtimes.kubernetes.routes import ROUTES
-
-    return ROUTES
 
 
 class KubernetesFeature(Feature):
     """Enforces NetworkPolicy objects for this node's pods."""
 
-    routes = (DeferredHandlers(("/v1/kubernetes",), _load_api_routes),)
+    routes = ROUTES
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster

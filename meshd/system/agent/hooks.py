@@ -16,7 +16,6 @@ from meshd.core.plan.view import View
 from meshd.core.state.store import Change
 from meshd.model import Address, HostId, Network, NetworkId
 from meshd.system.agent.query import Handler
-from meshd.system.process.ondemand import DeferredHandlers
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -116,7 +115,7 @@ class Hooks:
     """Functions that predict the problems that this host's own endpoint causes on such an overlay."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
-    queries: Sequence[Handler | DeferredHandlers[Handler]] = ()
+    queries: Sequence[Handler] = ()
     """The queries that the feature answers for other hosts, each from ``Query.make_handler`` (query.py)."""
 
 
@@ -147,7 +146,7 @@ class HookRegistry:
         self.allows_first_sync: list[Callable[[HostId, Address], Awaitable[bool]]] = []
         self._host_endpoint_alarms: list[AlarmPredictor] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
-        self.queries: dict[str, Handler | DeferredHandlers[Handler]] = {}
+        self.queries: dict[str, Handler] = {}
 
     def add(self, hooks: Hooks) -> None:
         """Register one feature."""
@@ -170,10 +169,7 @@ class HookRegistry:
         self.allows_first_sync += hooks.allows_first_sync
         self._host_endpoint_alarms += hooks.host_endpoint_alarms
         self.checks += hooks.checks
-        for each in hooks.queries:
-            self.queries |= dict.fromkeys(
-                each.names if isinstance(each, DeferredHandlers) else [each.query.name], each
-            )
+        self.queries |= {each.query.name: each for each in hooks.queries}
 
     def start_tasks(self, spawn: Callable[[Task], None]) -> None:
         """Start the features' background tasks. Tasks that are added later start at once."""

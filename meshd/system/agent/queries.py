@@ -22,7 +22,6 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.peers import PeerTransports
 from meshd.system.agent.query import Answer, Query, Request
 from meshd.system.agent.streams import FAILURES
-from meshd.system.process.ondemand import DeferredHandlers
 
 log = structlog.get_logger()
 
@@ -63,9 +62,7 @@ async def answer(peers: PeerTransports, name: str, body: bytes) -> list[Reply]:
         return [
             Reply(b"", f"its meshd version does not support the query {name[:32]!r}: upgrade meshd there")
         ]
-    if isinstance(handler := peers.handlers[name], DeferredHandlers):
-        (handler,) = (each for each in await handler.load() if each.query.name == name)
-    query, function = handler
+    query, function = peers.handlers[name]
     try:
         request = msgspec.json.decode(body, type=query.request)
     except ValueError as error:  # includes msgspec's decoding errors

@@ -5,8 +5,7 @@ in the namespace in which the object was created.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from functools import cached_property
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import msgspec
 
@@ -28,8 +27,9 @@ from meshd.system.kernel.devices.bridging import LanBridgeManager
 from meshd.system.kernel.devices.containers import ContainerDevices
 from meshd.system.kernel.devices.lan import LanDevices
 from meshd.system.kernel.devices.links import Links, VethPeerSpec
+from meshd.system.kernel.devices.taps import Taps
 from meshd.system.kernel.devices.vxlans import ForeignVxlan
-from meshd.system.kernel.firewall import nfttool, secondpass
+from meshd.system.kernel.firewall import kubeproxy, nfttool, secondpass
 from meshd.system.kernel.firewall.accept_rules import AcceptRuleManager
 from meshd.system.kernel.firewall.barrier import BarrierFilterManager
 from meshd.system.kernel.firewall.conntrack import Conntrack
@@ -38,6 +38,7 @@ from meshd.system.kernel.firewall.nft import NftTableManager, OtherClusterPort
 from meshd.system.kernel.firewall.packetwatch import PacketTracer
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay, uplinks
+from meshd.system.kernel.host.lanaddresses import LanAddresses
 from meshd.system.kernel.host.transit import ForwardingSysctls
 from meshd.system.kernel.host.underlay import DefaultRoute, HostRoute, Underlay
 from meshd.system.kernel.netlink import netlink
@@ -48,10 +49,6 @@ from meshd.system.kernel.rtnetlink.prefetch import BackgroundFdbDump
 from meshd.system.kernel.rtnetlink.routing import Routing
 from meshd.system.kernel.rtnetlink.tunnelroutes import TunnelRoutes
 from meshd.system.kernel.wireguard.tunnel import Wireguard
-
-if TYPE_CHECKING:
-    from meshd.system.kernel.devices.taps import Taps
-    from meshd.system.kernel.host.lanaddresses import LanAddresses
 
 
 class Namespace:
@@ -73,6 +70,8 @@ class Namespace:
             self._netlink, self._container_devices
         )  # the devices of macvlan and ipvlan networks
         self.bridging = LanBridgeManager(self._netlink)  # moves the host's NICs into and out of bridges
+        self.lan_addresses = LanAddresses(self._netlink)  # services' addresses on the host's NICs
+        self.taps = Taps(self._netlink)  # connects guests' taps
         self._table = names.nft_table_name(vxlan_port)
         self._firewall = NftTableManager(self._own_events, self._table)
         self._conntrack = Conntrack()
@@ -91,20 +90,6 @@ class Namespace:
         self.packets = PacketTracer(self._firewall, self._own_events, self._table)
         self._wireguard: Wireguard | None = None
         self._prefetch: BackgroundFdbDump | None = None
-
-    @cached_property
-    def lan_addresses(self) -> "LanAddresses":
-        """Manages services' addresses on the host's NICs. Its only user has already loaded the module."""
-        from meshd.system.kernel.host.lanaddresses import LanAddresses
-
-        return LanAddresses(self._netlink)
-
-    @cached_property
-    def taps(self) -> "Taps":
-        """Connects guests' taps. Its only user has already loaded the module."""
-        from meshd.system.kernel.devices.taps import Taps
-
-        return Taps(self._netlink)
 
     def close(self) -> None:
         """Close the sockets. Kernel objects are left in place."""
@@ -192,8 +177,6 @@ class Namespace:
         self, source: bytes, destination: bytes, protocol: int, port: int
     ) -> kubeservices.KubeProxyForwarding:
         """Say what kube-proxy's rules do with a call. Any thread may ask. Raises KernelError."""
-        from meshd.system.kernel.firewall import kubeproxy
-
         return kubeproxy.read_service_forwarding(source, destination, protocol, port)
 
     def vxlan_source_ports(self, name: str) -> range:

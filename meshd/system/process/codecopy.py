@@ -1,8 +1,8 @@
-"""Keeps a private copy of the modules that the daemon has not imported yet, and imports them from there.
+"""Keeps a private copy of the libraries that the daemon has not imported yet, and imports them from there.
 
 dpkg and pip replace or delete the installed files while the daemon runs, and after pip the restart may come
-days later. A late import (ondemand.py) from those files would mix two versions, or fail. An upgrade of the
-distribution likewise deletes the running interpreter's standard library.
+days later. A late import from those files would mix two versions, or fail. An upgrade of the distribution
+likewise deletes the running interpreter's standard library.
 
 The copy is a temporary file without a name, so it is not resident and disappears with the process.
 """
@@ -18,10 +18,8 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoade
 from types import CodeType
 from typing import NamedTuple
 
-PACKAGES = (
-    "meshd", "attr", "cryptography", "idna", "msgspec", "prometheus_client", "pyroute2", "structlog", "trio",
-)  # fmt: skip
-"""The packages of which the daemon may import a module late. It loads their extension modules at start-up."""
+PACKAGES = ("attr", "cryptography", "idna", "msgspec", "prometheus_client", "pyroute2", "structlog", "trio")
+"""The libraries of which the daemon may import a module late. It loads their extension modules at start."""
 
 STANDARD = (
     "_asyncio", "_compression", "_sqlite3", "_ssl", "asyncio", "calendar", "compression", "concurrent",
@@ -107,7 +105,7 @@ class _Loader(SourceFileLoader):
         data = os.pread(self._file, self._entry.size, self._entry.offset)
         if not data.startswith(importlib.util.MAGIC_NUMBER):
             return self.source_to_code(data, self.path)
-        code: CodeType = marshal.loads(data[_PYC_HEADER.size :])  # noqa: S302 - the daemon's own code
+        code: CodeType = marshal.loads(data[_PYC_HEADER.size :])  # noqa: S302 - the daemon wrote the copy
         return code
 
 

@@ -17,14 +17,14 @@ def _try_blake2b() -> object:
 
 
 def _try_x25519() -> object:
-    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey  # noqa: PLC0415
 
     key = X25519PrivateKey.from_private_bytes(_KEY)
     return key.exchange(key.public_key())
 
 
 def _try_ed25519() -> object:
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
 
     return Ed25519PrivateKey.from_private_bytes(_KEY).sign(b"")
 

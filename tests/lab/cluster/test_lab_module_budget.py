@@ -1,8 +1,8 @@
-"""The modules that a daemon loads on a host with one overlay network and an endpoint.
+"""The libraries that a daemon loads on a host with one overlay network and an endpoint.
 
-Each costs every host about 30 kB and half a millisecond at start-up. This test keeps out heavy libraries and
-unused features, and limits the number of library modules. Before you relax it, consider loading the new code
-on demand (meshd/system/process/ondemand.py).
+Each costs every host about 30 kB and half a millisecond at start-up. This test keeps out heavy libraries, and
+limits the number of library modules. Before you relax it, consider importing the library at its first use, in a
+thread, as meshd/api/metrics.py does.
 """
 
 import re
@@ -14,8 +14,6 @@ from meshd.system.agent.housekeeping import HOUSEKEEPING_S
 
 OTHER_MODULES_MAX = 360  # libraries and the standard library; the number varies with Python's version
 NEVER_LOADED = {"asyncio", "httpx", "prometheus_client", "pyroute2", "rich", "ssl"}
-# Only their feature.py is loaded.
-UNUSED_FEATURES = ("meshd.features.clients", "meshd.features.guests", "meshd.features.lanaddress")
 
 
 def test_an_idle_daemon_stays_within_its_budget_of_modules(lab2, attach, new_network):
@@ -28,9 +26,7 @@ def test_an_idle_daemon_stays_within_its_budget_of_modules(lab2, attach, new_net
     time.sleep(HOUSEKEEPING_S)  # include the imports of periodic jobs
 
     loaded = set(re.findall(r"(?m)^import '([\w.]+)' #", one.log.read_text()))
-    own = Counter(name.rpartition(".")[0] for name in loaded if name.startswith("meshd."))
     others = Counter(name.partition(".")[0] for name in loaded if not name.startswith("meshd."))
     assert "meshd.daemon" in loaded
     assert not loaded & NEVER_LOADED
-    assert [own[package] for package in UNUSED_FEATURES] == [1] * len(UNUSED_FEATURES)
     assert others.total() <= OTHER_MODULES_MAX, f"an idle daemon loads more library modules: {others}"

@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshctl.lab.cluster import Lab
+from meshd.api.routes import ALL_ROUTES
 from tests.conftest import REAL, SOAK
-from tests.support.preload import ROUTES
 
 pytestmark = pytest.mark.long
 
@@ -25,7 +25,7 @@ EXISTING = {
 }  # fmt: skip
 """Names that exist in the lab. Random names alone would get little further than 404."""
 
-ORDERED = sorted(ROUTES, key=lambda route: (route.path == "/v1/leave", route.method == "DELETE"))
+ORDERED = sorted(ALL_ROUTES, key=lambda route: (route.path == "/v1/leave", route.method == "DELETE"))
 """Removals come last, and leaving stops the daemon."""
 
 
@@ -93,7 +93,7 @@ def test_the_served_description_is_valid_openapi_3_1(description):
     from openapi_spec_validator import OpenAPIV31SpecValidator
 
     OpenAPIV31SpecValidator(description).validate()
-    assert sum(map(len, description["paths"].values())) == len(ROUTES)
+    assert sum(map(len, description["paths"].values())) == len(ALL_ROUTES)
 
 
 def confine(case):

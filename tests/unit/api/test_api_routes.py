@@ -8,6 +8,7 @@ import pytest
 from meshd import __version__, errors
 from meshd.api.dispatch import ApiDispatcher, find_route
 from meshd.api.openapi import build_openapi_document
+from meshd.api.routes import ALL_ROUTES
 from meshd.core.plan.objects import Finding
 from meshd.errors import Forbidden, MeshdError
 from meshd.features.endpoints.detach import detach
@@ -24,7 +25,6 @@ from meshd.system.kernel.host.offload import Device
 from tests.support.api_site import BLUE, GROUP, OWN, ROOT, WEB, Log, Site
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
-from tests.support.preload import ROUTES
 
 PEERS = {
     "root": (PeerCredentials(0, 0, 1), True, True),
@@ -57,7 +57,7 @@ LOOKS = ("/v1/trace", "/v1/ping", "/v1/networks/compare/{network}", "/v1/compose
 
 
 # --- authorisation --------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
+@pytest.mark.parametrize("route", ALL_ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_who_may_call_what(route):
     site, path = Site(), route.path.format(**{route.path_variable_name: "nosuch"})
     for_readers = (route.method == "GET" or route.path in LOOKS) and route.path != "/v1/token"
@@ -74,7 +74,7 @@ async def test_who_may_call_what(route):
 
 
 def test_every_route_that_changes_or_shows_a_secret_needs_root_and_is_logged():
-    for route in ROUTES:
+    for route in ALL_ROUTES:
         sensitive = (route.method != "GET" and route.path not in LOOKS) or route.path == "/v1/token"
         assert route.needs_root == sensitive
         assert bool(route.verb) == sensitive
@@ -119,7 +119,7 @@ async def test_unknown_paths_and_methods(method, path, status, allow):
 
 
 def test_a_quoted_slash_in_a_name_reaches_no_other_route():
-    route, part = find_route(ROUTES, "GET", "/v1/networks/a%2Fb")
+    route, part = find_route(ALL_ROUTES, "GET", "/v1/networks/a%2Fb")
     assert (route.path, part) == ("/v1/networks/{network}", "a/b")
 
 
@@ -524,6 +524,6 @@ def test_forbidden_is_the_only_code_for_403():
 
 
 def test_openapi_operations_have_unique_ids():
-    paths = build_openapi_document(ROUTES)["paths"].values()
+    paths = build_openapi_document(ALL_ROUTES)["paths"].values()
     ids = [operation["operationId"] for operations in paths for operation in operations.values()]
     assert [each for each in ids if ids.count(each) > 1] == []

@@ -64,14 +64,8 @@ async def test_a_stored_record_adds_a_part_at_start_up(host):
     assert [part.names for part in host.built] == [["blue"]]
 
 
-async def test_concurrent_requests_share_a_part_whose_tasks_wait_for_the_start(host, nursery, monkeypatch):
-    async def slow_import(_):
-        await trio.lowlevel.checkpoint()
-
-    monkeypatch.setattr("meshd.features.base.preload_function_imports", slow_import)
-    async with trio.open_nursery() as requests:
-        for _ in range(5):
-            requests.start_soon(host.lazy.get)
+async def test_requests_share_a_part_whose_tasks_wait_for_the_start(host, nursery):
+    assert host.lazy.get() is host.lazy.get()
     await trio.testing.wait_all_tasks_blocked()
     assert [part.tasks for part in host.built] == [0]
     host.hooks.start_tasks(nursery.start_soon)

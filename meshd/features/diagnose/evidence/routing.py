@@ -134,7 +134,7 @@ def _query_kernel_route(link: Netlink, packet: RouteLookupKey, flags: int) -> An
 
 
 def _decode_route_message(message: bytes) -> Any:
-    from pyroute2.netlink.rtnl.rtmsg import rtmsg
+    from pyroute2.netlink.rtnl.rtmsg import rtmsg  # noqa: PLC0415
 
     route = rtmsg(message)
     route.decode()
@@ -171,7 +171,7 @@ def _rule_matches_packet(rule: Any, packet: RouteLookupKey) -> bool:
 
 def _neighbour_state_and_mac(ip: Any, address: str, index: int) -> tuple[str, str]:
     """Return a neighbour entry's state ("learned", "permanent", "failed", or "" if absent) and its MAC."""
-    from pyroute2 import NetlinkError
+    from pyroute2 import NetlinkError  # noqa: PLC0415
 
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:

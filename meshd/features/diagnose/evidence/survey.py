@@ -164,7 +164,7 @@ def _addresses(link: netlink.Netlink, nsid: int | None = None) -> Addresses:
 
 
 def _get_link_or_none(ip: Any, **selector: object) -> Any:
-    from pyroute2 import NetlinkError
+    from pyroute2 import NetlinkError  # noqa: PLC0415
 
     try:
         return ip.link("get", **selector)[0]

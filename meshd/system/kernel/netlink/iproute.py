@@ -18,7 +18,7 @@ def connect() -> Iterator[Any]:
     IPRoute blocks while it runs an asyncio loop of its own, so use it only on the worker thread for kernel
     calls.
     """
-    import pyroute2
+    import pyroute2  # noqa: PLC0415
 
     try:
         with pyroute2.IPRoute(ext_ack=True, groups=0) as ip:

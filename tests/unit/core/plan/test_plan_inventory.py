@@ -2,8 +2,6 @@
 
 import ipaddress
 import itertools
-import subprocess
-import sys
 
 import pytest
 
@@ -65,9 +63,3 @@ def test_every_reserved_kernel_number_is_in_the_inventory():
     for name, value in vars(reserved_numbers).items():
         if name.isupper():
             assert (parse_packet_priority(value) if isinstance(value, str) else value) in listed, name
-
-
-@pytest.mark.slow
-def test_daemon_does_not_import_the_resource_inventory():
-    code = "import sys, meshd.daemon; sys.exit('meshd.core.plan.inventory' in sys.modules)"
-    subprocess.run([sys.executable, "-c", code], check=True)

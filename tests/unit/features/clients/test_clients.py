@@ -79,7 +79,7 @@ class Site:
 @pytest.fixture
 async def site(monkeypatch):
     made = Site()
-    made.ctx, made.remote = [await host.features.clients.part.get() for host in made.world.hosts]
+    made.ctx, made.remote = [host.features.clients.part.get() for host in made.world.hosts]
     monkeypatch.setattr(helper, "sync_clients", made.ask)
     monkeypatch.setattr(firewall, "_read", lambda _: (4, [], None))
     await create_network(made.one, NetworkRequest("blue"))

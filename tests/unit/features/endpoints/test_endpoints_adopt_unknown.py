@@ -294,7 +294,7 @@ async def test_docker_gets_an_adopted_address_again_once_it_has_put_the_device_b
     web = await lose_network(host)
     async with host.up() as cluster:
         host.returned |= {web.attachment.peer_if} if put_back else set()
-        docker = await cluster.features.docker.load()
+        docker = cluster.features.docker.load()
         await ipam.release_address(docker, ReleaseAddress("|10.1.0.0/24|", text_ip(web.endpoint.ips[0])))
         assert len(cluster.endpoints) == (0 if put_back else 1)
 
@@ -334,7 +334,7 @@ async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_devi
             host.save()
     host.restore()
     async with host.up() as cluster:
-        docker = await cluster.features.docker.load()
+        docker = cluster.features.docker.load()
         await docker_driver.delete_endpoint(docker, EndpointIdRequest("d0c", "lost"))
         assert len(cluster.endpoints) == 2
         host.returned.add(web.attachment.peer_if)

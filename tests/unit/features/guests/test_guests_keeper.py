@@ -29,7 +29,7 @@ async def host(nursery):
     world.nursery = nursery
     (host,) = world.hosts
     taps = host.kernel.taps = FakeTaps()
-    ctx = await host.features.guests.part.get()
+    ctx = host.features.guests.part.get()
     network = await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     for number in range(1, 21):
         tap = Tap(number, f"tap{number}")

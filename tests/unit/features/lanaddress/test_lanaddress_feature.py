@@ -68,7 +68,7 @@ async def world(nursery):
         host.kernel.lan_addresses = FakeLanAddresses(made.machines, number)
         host.reconciler.learned = host.reconciler.unlearn = nothing_learned
         host.clock.now, host.node.in_sync = lambda: made.time + trio.current_time(), lambda _now: True
-        host.lan_address = await host.features.lan_address.part.get()
+        host.lan_address = host.features.lan_address.part.get()
         host.elections = trio.CancelScope()
         nursery.start_soon(run_elections, host)
     await networks.create_network(made.hosts[0], NetworkRequest("blue", subnets=("10.9.0.0/24",)))

@@ -81,7 +81,7 @@ async def test_a_second_copy_is_disconnected_and_reported_until_the_data_moves_t
     await attach(two, AttachRequest("blue", Netns(7, BOOT), "eth0", labels=labels))
     for holder, expected in ((one, is_copy), (two, False)):
         await record(holder, confirmed=True)
-        guard = await two.features.docker.second_copies.get()
+        guard = two.features.docker.second_copies.get()
         guard.review()
         assert bool(guard.ruleset.wanted()) is expected
         assert ("compose-second-copy" in two.alarms) is expected
@@ -91,10 +91,10 @@ async def test_what_docker_last_said_of_a_container_raises_no_alarm_while_docker
     one, two = World(2).hosts
     await record(one)
     docker = two.features.docker
-    names = (await docker.load()).container_names
+    names = (docker.load()).container_names
     labels = {compose.PROJECT: "shop", compose.SERVICE: "db", "meshd.service": "5432"}
     await names._describe([ContainerFacts("", labels=labels, container="id", running="shop-db-1")])
-    guard = await docker.second_copies.get()
+    guard = docker.second_copies.get()
     both = {"compose-second-copy", "docker-labels"}
     for trouble, expected in (("", both), ("Connection refused", set()), ("", both)):
         names.proxies.trouble = trouble

@@ -86,7 +86,7 @@ async def test_a_failure_is_an_alarm_and_is_retried_ever_later(site, output, rea
 
 
 async def test_it_is_silent_while_another_alarm_reports_that_docker_is_down(site):
-    docker = await site.host.features.docker.load()
+    docker = site.host.features.docker.load()
     proxies = docker.dns_proxies
     site.output = b"error: cannot connect to the Docker daemon\n"
     proxies.trouble = "Connection refused"

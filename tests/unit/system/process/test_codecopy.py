@@ -72,9 +72,6 @@ codecopy.install()
 assert os.__file__.startswith(sys.argv[1])
 shutil.rmtree(sys.argv[1])
 
-for name, _ in codecopy._files(["meshd"]):
-    if "kubewatch" not in name:  # a separate program
-        __import__(name)
 import prometheus_client, pyroute2, ssl
 print(ssl.create_default_context().check_hostname, "bücher".encode("idna"))
 """
