@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import trio
 
 from meshd.features.dns import message
+from meshd.features.dns.framing import receive_message, with_length_prefix
 from meshd.features.dns.relay import FAILOVER_S, socket_address
-from meshd.features.dns.tcp import receive_message, with_length_prefix
 
 
 async def ask(servers: Sequence[str], request: bytes, *, tcp: bool) -> bytes | None:

@@ -12,7 +12,7 @@ from typing import Any, Literal, NoReturn, Protocol
 import trio
 
 from meshd.core.plan.names import DOCKER_RESOLVER
-from meshd.features.dns import message, tcp
+from meshd.features.dns import framing, message
 from meshd.features.dns.shares import FairSlotPool
 from meshd.features.dns.zone import DOMAIN
 from meshd.system.agent import wakeups
@@ -79,7 +79,7 @@ class Proxy:
 
     async def run(self) -> None:
         """Serve until cancelled. Then finish the open UDP queries, and leave new ones in the socket."""
-        tcp.limit_buffers(self._tcp)
+        framing.limit_buffers(self._tcp)
         lingering = trio.CancelScope(shield=True)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
@@ -189,7 +189,10 @@ class Proxy:
 
     async def _admit_and_serve_tcp(self, client: trio.SocketStream) -> None:
         key = self._container.key
-        with trio.move_on_after(tcp.IDLE_S) as scope, contextlib.suppress(OSError, trio.BrokenResourceError):
+        with (
+            trio.move_on_after(framing.IDLE_S) as scope,
+            contextlib.suppress(OSError, trio.BrokenResourceError),
+        ):
             if self._connections.admit(key, scope, trio.current_time()):
                 try:
                     await self._serve_connection(client, scope)
@@ -198,24 +201,24 @@ class Proxy:
 
     async def _serve_connection(self, client: trio.SocketStream, scope: trio.CancelScope) -> None:
         """Answer a connection's queries one at a time, as Docker's resolver does."""
-        while (request := await tcp.receive_message(client)) is not None and message.is_request(request):
+        while (request := await framing.receive_message(client)) is not None and message.is_request(request):
             async with self._tcp_turn:
                 self._connections.touch(self._container.key, scope, trio.current_time())
-                scope.deadline = trio.current_time() + tcp.IDLE_S
+                scope.deadline = trio.current_time() + framing.IDLE_S
             if (reply := await self._container.reply(request, tcp=True)) is not None:
                 self._answered()
             if self._watched and self._watched.wants(request):
                 reply = await self._watched.resolve(request, reply, tcp=True)
             if reply is None and (reply := await self._query_docker_over_tcp(request)) is None:
                 return
-            await client.send_all(tcp.with_length_prefix(reply))
+            await client.send_all(framing.with_length_prefix(reply))
 
     async def _query_docker_over_tcp(self, request: bytes) -> bytes | None:
         with await self._container.socket("tcp") as sock:
             await sock.connect(DOCKER)
             docker = trio.SocketStream(sock)
-            await docker.send_all(tcp.with_length_prefix(request))
-            return await tcp.receive_message(docker)
+            await docker.send_all(framing.with_length_prefix(request))
+            return await framing.receive_message(docker)
 
 
 class _DockerUdpForwarder:

@@ -14,12 +14,9 @@ import trio
 
 from meshd.features.dns import message
 from meshd.features.dns.directory import NameDirectory
+from meshd.features.dns.framing import IDLE_S, limit_buffers, receive_message, with_length_prefix
 from meshd.features.dns.relay import FAILOVER_S, Router, socket_address
 from meshd.features.dns.shares import FairSlotPool
-
-IDLE_S = 30.0
-# Size of each socket's send and receive buffers, which could otherwise grow to megabytes.
-BUFFER_BYTES = 16384
 
 
 class TcpServer:
@@ -130,24 +127,3 @@ async def _connect_to_upstream(servers: Sequence[str]) -> trio.SocketStream | No
             on_error.pop_all()
             return stream
     return None
-
-
-def limit_buffers(sock: socket.socket | trio.socket.SocketType) -> None:
-    """Keep a socket's buffers from growing. A listening socket passes the limit on to its connections."""
-    for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-        sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
-
-
-def with_length_prefix(packet: bytes) -> bytes:
-    """Prefix a message with its length, as DNS over TCP requires."""
-    return len(packet).to_bytes(2, "big") + packet
-
-
-async def receive_message(stream: trio.SocketStream) -> bytes | None:
-    """Receive one message (RFC 1035, 4.2.2). Return None if the stream ends first."""
-    data = bytearray()
-    while missing := 2 + (int.from_bytes(data[:2], "big") if len(data) >= 2 else 0) - len(data):
-        if not (more := await stream.receive_some(missing)):
-            return None
-        data += more
-    return bytes(data[2:])

@@ -15,7 +15,7 @@ import trio.testing
 
 from meshd.config import parse
 from meshd.errors import KernelError
-from meshd.features.dns import directory, outage, relay, resolvconf, server, shares, tcp, udp
+from meshd.features.dns import directory, framing, outage, relay, resolvconf, server, shares, udp
 from meshd.features.dns.server import Resolver
 from meshd.features.flows import unresolved
 from meshd.model import Address, Attachment, Endpoint, Network, Rank, Subnet
@@ -280,7 +280,7 @@ async def test_idle_reset_and_garbled_connections_end_and_harm_nobody(rig, mock_
         async with await trio.open_tcp_stream(*rig.address[True]) as stream:
             await stream.send_all(sent)
             await settle()
-            mock_clock.jump(tcp.IDLE_S)
+            mock_clock.jump(framing.IDLE_S)
             assert await stream.receive_some() == b""
     assert await rig.ask("client1", by_tcp=True) == [CLIENT]
 
