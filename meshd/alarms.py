@@ -1,12 +1,7 @@
 """Alarms: the problems that meshd reports to the operator.
 
-Declare an ``AlarmKind`` in the module that detects the problem, and call it to describe one occurrence:
-
-    EXPOSED = AlarmKind("exposed-secrets", check="keys")
-    alarms.report(EXPOSED(f"other users can read {path}", remedy=shell.quote_command("chmod", "600", path)))
-
-The alarm then appears in ``meshctl status``, ``meshctl doctor``, the metrics, the events and the log. These
-types do no I/O, so the gossip core can use them too. agent/alarms.py holds the alarms that are active.
+CONTRIBUTING.md has the recipe for adding one. These types do no I/O, so the gossip core can use them too.
+agent/alarms.py holds the alarms that are active.
 """
 
 import msgspec

@@ -14,6 +14,7 @@ LISTS = {
     "settings": daemon.settings,
     "http": daemon.http,
     "options": daemon.options,
+    "alarms": daemon.alarm_kinds,
     "events": daemon.events,
     "metrics": daemon.metrics_page,
     "files": daemon.files,

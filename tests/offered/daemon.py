@@ -2,6 +2,8 @@
 the lists beside this file must hold. Only this file knows where things are in meshd/."""
 
 import ast
+import importlib
+import pkgutil
 import re
 import typing
 from collections import Counter
@@ -12,8 +14,10 @@ from unittest.mock import MagicMock
 import msgspec
 from msgspec import inspect
 
+import meshd
 from meshctl.setup import install
 from meshd import config
+from meshd.alarms import AlarmKind
 from meshd.api import metrics
 from meshd.api.feature import ApiFeature
 from meshd.api.routes import ALL_ROUTES
@@ -118,6 +122,13 @@ def metrics_page() -> Iterator[str]:
         yield f"{name} {kind}"
     for name, labels in re.findall(r"^(\w+)\{(.*)\} ", page, re.MULTILINE):
         yield from (f"{name} {{{label}}}" for label in re.findall(r"(\w+)=", labels))
+
+
+def alarm_kinds() -> dict[str, AlarmKind]:
+    """Return the alarms that the daemon's modules declare, by code."""
+    modules = (importlib.import_module(each.name) for each in pkgutil.walk_packages(meshd.__path__, "meshd."))
+    declared = (value for module in modules for value in vars(module).values())
+    return {each.code: each for each in declared if isinstance(each, AlarmKind) and each.ends is None}
 
 
 def events() -> Iterator[str]:

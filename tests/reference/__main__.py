@@ -7,10 +7,11 @@ python -m tests.reference --write    # rewrites them
 import sys
 from pathlib import Path
 
-from tests.reference import api, commands, events, kerneloptions, metrics, resources, settings
+from tests.reference import alarms, api, commands, events, kerneloptions, metrics, resources, settings
 
 DOCS = Path(__file__).parents[2] / "docs/reference"
 PAGES = {
+    "alarms.md": alarms.page,
     "api.md": api.page,
     "openapi.json": api.description,
     "commands.md": commands.page,

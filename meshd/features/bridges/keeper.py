@@ -60,8 +60,8 @@ class PortKeeper:
                     await self._check_port(bridge_id, port.name)
                 except MeshdError as error:
                     log.warning("bridge port", port=port.name, error=error.what, seldom=True)
-                    broken = ports.missing_port_alarm_kind(port.name)
-                    self._cluster.alarms.report(broken(f"bridge port {port.name}: {error.what}"))
+                    summary = f"bridge port {port.name}: {error.what}"
+                    self._cluster.alarms.report(ports.MISSING_PORT(summary, subject=port.name))
 
     async def _check_port(self, bridge_id: bytes, name: str) -> None:
         cluster = self._cluster
@@ -82,7 +82,7 @@ class PortKeeper:
                 return
             had = await ports.device_configuration(cluster, nic.index)
             if not out and not had.count:
-                cluster.alarms.clear(ports.missing_port_alarm_kind(name))
+                cluster.alarms.clear(ports.MISSING_PORT, name)
                 return
             if self._claim_repair_attempt(name):
                 await self._readd_port(bridge_id, bridge, port, nic, device)
@@ -122,7 +122,7 @@ class PortKeeper:
             await kernel(bridging.join, ports.build_nic_move(bridge, port, restore=lost))
             if changed != bridge:
                 await commit_bridge_record(cluster, bridge_id, changed)
-        cluster.alarms.clear(ports.missing_port_alarm_kind(port.name))
+        cluster.alarms.clear(ports.MISSING_PORT, port.name)
         publish("bridge-port-repaired", cluster.events, bridge=bridge.name, port=port.name)
 
 
@@ -147,7 +147,7 @@ def _missing_port_alarm(bridge: Bridge, name: str, nic: Nic) -> Alarm:
     elif nic.master:
         hint = "stop that program, then"
         remedy = shell.quote_command("ip", "link", "set", "dev", name, "nomaster")
-    return ports.missing_port_alarm_kind(name)(why_not_in_bridge(bridge, nic), hint, remedy=remedy)
+    return ports.MISSING_PORT(why_not_in_bridge(bridge, nic), hint, remedy=remedy, subject=name)
 
 
 async def missing_port_findings(cluster: Cluster) -> list[Finding]:

@@ -48,6 +48,7 @@ REVERT_RETRY_S = 1.0
 STOP_S = 5.0
 
 ALARM = AlarmKind("bridge-revert", check="bridges")
+MISSING_PORT = AlarmKind("bridge-port", check="bridges")  # its subject is the NIC's name
 WAITS = AlarmKind("bridge-unconfirmed", check="bridges")
 REFUSED_NAMED = 3  # kernel errors listed in one alarm
 PORTS_MAX = 64  # the most ports that a bridge's record (model.Bridge) can hold
@@ -299,11 +300,6 @@ def build_nic_move(
     )
 
 
-def missing_port_alarm_kind(name: str) -> AlarmKind:
-    """Return the kind of alarm for the NIC ``name`` missing from its bridge. Each NIC has its own code."""
-    return AlarmKind(f"bridge-port {name}", check="bridges")
-
-
 def _unconfirmed_port_alarm(bridge: str, port: BridgePort) -> Alarm:
     return WAITS(
         f"{port.name} will be removed from bridge {bridge} unless the change is confirmed",
@@ -416,7 +412,7 @@ async def _remove_port(
         await commit_bridge_record(
             cluster, bridge_id, msgspec.structs.replace(bridge, mac=mac, ports=remaining)
         )
-    cluster.alarms.clear(missing_port_alarm_kind(port.name))
+    cluster.alarms.clear(MISSING_PORT, port.name)
     if port.deadline_ms:
         cluster.alarms.clear(WAITS)
     return refused

@@ -113,6 +113,19 @@ def test_metrics_are_served_at_an_address_that_appears_after_the_start(site):
     run(host, f"ip address del {address}/32 dev lo")
 
 
+@remedy("not-listening")
+def test_a_second_address_is_served_once_its_port_is_free(site):
+    host, second = site.host, "2001:db8:5::1"
+    run(host, f"ip address add {second}/64 dev eth0 nodad")
+    with socket_in(host.ns, second, "udp") as other_program:
+        other_program.bind((second, 7947))
+        restart(host, gossip={"bind": host.address, "second_bind": second})
+        command = printed(host, r"some hosts cannot reach this one: .* uses the port; (ss .*) shows it")
+        assert f"[{second}]:7947" in run(host, command)
+    all_is_well(site)
+    assert f"[{second}]:7947" in run(host, "ss -ltn")
+
+
 @remedy("namesakes")
 def test_namesakes_get_their_own_names(site):
     two = site.lab.hosts[1]

@@ -5,7 +5,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.alarms import AlarmKind
 from meshd.core.plan import names
 from meshd.core.plan.host.bridges import DeviceConfiguration, Nic, NicMoveRequest
 from meshd.core.plan.host.managers import InterfaceManager
@@ -429,7 +428,7 @@ async def test_a_port_that_was_out_already_gets_back_what_it_had_within_one_boot
     await ports.confirm(site.cluster)
     site.restarted(boot)
     site.change("eth0", master="")
-    site.cluster.alarms.report(AlarmKind("bridge-port eth0")("it is no port"))
+    site.cluster.alarms.report(ports.MISSING_PORT("it is no port", subject="eth0"))
     await ports.remove(site.cluster, "br0", "eth0")
     what, move = site.kernel.moves[-1]
     assert (what, move.restore, site.cluster.alarms) == ("leave", restore, {})
