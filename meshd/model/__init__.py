@@ -91,7 +91,9 @@ from meshd.model.records import Version as Version
 from meshd.model.records import carries_authority as carries_authority
 from meshd.model.services import APPLIED_FILES_MAX as APPLIED_FILES_MAX
 from meshd.model.services import CRASHES_MAX as CRASHES_MAX
+from meshd.model.services import LEFT_DOWN as LEFT_DOWN
 from meshd.model.services import SIDECAR_CUT_OFF as SIDECAR_CUT_OFF
+from meshd.model.services import START_FAILED as START_FAILED
 from meshd.model.services import WITHOUT_DOCKER as WITHOUT_DOCKER
 from meshd.model.services import AppliedObject as AppliedObject
 from meshd.model.services import Crash as Crash

@@ -190,6 +190,8 @@ CRASHES_MAX = 100  # per host
 # The values of ``Crash.reason`` that need their own advice. Other releases compare them too.
 WITHOUT_DOCKER = "Docker is not running"
 SIDECAR_CUT_OFF = "it lost its network when the container that it shares it with restarted"
+LEFT_DOWN = "not started again after Docker or the host restarted"
+START_FAILED = "Docker could not start it"
 
 
 class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -202,6 +204,11 @@ class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stable_s: U16 = 0  # a crash loop has ended once the container has run for this long
     dismissed: bool = False  # the operator has cleared the alarm
     service: Short = ""  # PROJECT/SERVICE, if the container is from Compose
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether the container's own process has ended, so that its log may show why."""
+        return self.reason not in (WITHOUT_DOCKER, SIDECAR_CUT_OFF, LEFT_DOWN, START_FAILED)
 
     @property
     def is_loop(self) -> bool:

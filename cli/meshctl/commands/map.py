@@ -40,6 +40,7 @@ ENDPOINT_FIELDS = (
     "labels",
     "labels_pending",
     "readiness_reason",
+    "readiness_cause",
 )
 ENDPOINT_KINDS = {"meshd-guest": "guest", "meshd-client": "client"}  # by interface name
 # The files in mappage/ that make up the page's script, in this order. The last one starts the page.

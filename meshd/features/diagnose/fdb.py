@@ -1,8 +1,7 @@
 """Lists a network's FDB and neighbour entries, from the same plan and kernel dump as ``meshctl diff``."""
 
 import io
-import ipaddress
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal, cast
 
 import msgspec
@@ -15,7 +14,6 @@ from meshd.core.plan.objects import (
     BROADCAST,
     FdbKey,
     FdbTarget,
-    Finding,
     KernelDump,
     NeighKey,
     made_by_attach,
@@ -74,8 +72,8 @@ class NetworkEntries:
             set_operations.rename_devices(dump.ours, renamed)
         actual = set_operations.objects_of_network(dump.ours, self._view.cluster, self._part.id)
         set_operations.clear_gradually(dump.ours)
-        foreign = [each for each in _foreign_entries(dump.foreign) if each[0].dev in actual.links]
-        overwritten = dict(foreign)
+        foreign = [each for each in dump.foreign_entries if each[0].dev in actual.links]
+        overwritten = dict[Key, Value](foreign)
         # A container's veth ends with the container. As in ``diff``, its entry is not missing then.
         ended = {name for name, link in wanted.links.items() if made_by_attach(link)} - actual.links.keys()
         stale: set[tuple[Key, Value]] = set()
@@ -129,24 +127,6 @@ class NetworkEntries:
             row.purpose = "flood"
             row.host = self._flooded_hosts.get(vtep)
         return row
-
-
-def _foreign_entries(findings: Iterable[Finding]) -> Iterator[tuple[Key, Value]]:
-    """Parse other programs' entries, which a dump describes in the syntax of bridge(8) and ip(8)."""
-    for finding in findings:
-        match finding.object, finding.what.split():
-            case "neighbour", [ip, "dev", device, "lladdr", mac]:
-                yield NeighKey(device, ipaddress.ip_address(ip).packed), _packed_mac(mac)
-            case "fdb", [mac, "dev", device, "dst", ip, "self"]:
-                vtep = ipaddress.ip_address(ip).packed
-                flood_to = vtep if _packed_mac(mac) == BROADCAST else b""
-                yield FdbKey(device, _packed_mac(mac), "self", flood_to), FdbTarget(dst=vtep)
-            case "fdb", [mac, "dev", device, *_, where]:
-                yield FdbKey(device, _packed_mac(mac), "self" if where == "self" else "master"), FdbTarget()
-
-
-def _packed_mac(text: str) -> bytes:
-    return bytes.fromhex(text.replace(":", ""))
 
 
 async def encode_entries(cluster: Cluster, network: NetworkId) -> bytes:

@@ -12,6 +12,7 @@ from meshd.core.plan import publish
 from meshd.core.plan.source_routing import Way, source_routes
 from meshd.core.state import labels, readiness
 from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.readiness import Cause
 from meshd.core.swim.members import State
 from meshd.errors import NotFound
 from meshd.features.dns.server import Resolver
@@ -43,8 +44,9 @@ class EndpointShape(msgspec.Struct, frozen=True):
 
     ``host`` is a host's name, which need not be unique. ``state`` is "up", or "stale" if the host has failed
     or the device was deleted with its parent interface; ``why`` then gives the reason. ``readiness`` is
-    "ready", "unhealthy" or "draining", and ``readiness_reason`` explains the last two. ``labels_pending`` is
-    true until the container runtime has reported all of the endpoint's ``labels``.
+    "ready", "unhealthy" or "draining". ``readiness_reason`` explains the last two to people, and
+    ``readiness_cause`` to programs. ``labels_pending`` is true until the container runtime has reported all
+    of the endpoint's ``labels``.
 
     Only the endpoint's own host fills in the following fields. ``runtime`` is the runtime that created it,
     such as "docker", and is empty for meshctl. ``runtime_id`` is that runtime's id for it. ``allow`` lists
@@ -71,6 +73,7 @@ class EndpointShape(msgspec.Struct, frozen=True):
     labels_pending: bool
     readiness: str
     readiness_reason: str
+    readiness_cause: Cause
 
 
 class AttachedShape(EndpointShape, frozen=True):

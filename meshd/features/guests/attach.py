@@ -11,9 +11,9 @@ from meshd.core.plan.endpoint_kinds import EndpointKind
 from meshd.core.state.attachments import GUEST_IFNAME
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.core.state.readiness import InterfaceState
-from meshd.errors import BadRequest, Conflict, InUse, NotFound
+from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.endpoints import amend, request
-from meshd.features.endpoints.attach import OTHER_MAC, attach
+from meshd.features.endpoints.attach import attach
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.reclaim import reclaim_and_retry
@@ -27,7 +27,6 @@ from meshd.system.kernel.devices.taps import Tap
 log = structlog.get_logger("meshd.guests")
 
 MACHINE_PREFIX = "guest:"  # of ``Attachment.netns_path``
-SAME_MAC = "if this guest is a copy, give it another MAC; if it is migrating to this host, use --takeover"
 
 
 class GuestRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -96,11 +95,7 @@ async def attach_guest(
         link=(InterfaceState.FINE if activity and activity.is_open else InterfaceState.DOWN).value,
         choose_addresses=partial(keeper.addresses.choose, identity, restored=restored),
     )
-    try:
-        found = await reclaim_and_retry(ctx, lambda: attach(ctx, checked))
-    except InUse as error:
-        error.hint = error.hint.replace(OTHER_MAC, SAME_MAC)
-        raise
+    found = await reclaim_and_retry(ctx, lambda: attach(ctx, checked))
     for warning in found.warnings:  # libvirt shows nothing of a hook that succeeds
         log.warning("guest attached", name=found.endpoint.name, warning=warning)
     if not found.attachment.netns_path:  # it was adopted, or attached by 0.2.2314

@@ -39,6 +39,14 @@ class NoReplyError(Unavailable):
     """A host sent no reply to a query."""
 
 
+class ReplyError(Unavailable):
+    """A host answered a query with an error. ``reason`` is that error, without the host's name."""
+
+    def __init__(self, host: str, reason: str) -> None:
+        super().__init__(f"host {host}: {reason}")
+        self.reason = reason
+
+
 class QueryResults(NamedTuple, Generic[K, Answer]):
     """The outcome of many queries. Each host, or other key, is in exactly one of the two mappings."""
 
@@ -105,7 +113,7 @@ async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], req
                 "packets, or meshd there may be down or too old for queries"
             ) from None
     if error := replies[-1].error:
-        raise Unavailable(f"host {called}: {error}")
+        raise ReplyError(called, error)
     try:
         return msgspec.json.decode(b"".join(reply.body for reply in replies), type=query.answer)
     except msgspec.DecodeError as error:

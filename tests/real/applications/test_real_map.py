@@ -11,7 +11,7 @@ from meshctl.commands.map import render_page
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.real.rigs.browser import Browser, browser, served_map
-from tests.real.rigs.mapdata import BLUE, MARKUP, documents, host_id
+from tests.real.rigs.mapdata import BLUE, MARKUP, documents, host_id, not_ready
 from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
 
 pytestmark = pytest.mark.long
@@ -169,7 +169,8 @@ def test_services_show_their_backends_and_those_that_are_out_come_first(
     def service(name: str, **states: str) -> dict[str, Any]:
         backends = [
             {"id": f"{int(web[3:]):032x}", "endpoint": web, "host": f"h{int(web[3:]) % 3 + 1}", "state": state,
-             "reason": {"ready": "", "draining": "it was drained", "unhealthy": "its container is paused"}[state]}
+             "reason": {"ready": "", "draining": "it was drained", "unhealthy": "its container is paused"}[state],
+             "cause": {"ready": "", "draining": "drained", "unhealthy": "paused"}[state]}
             for web, state in states.items()
         ]  # fmt: skip
         return {
@@ -203,7 +204,7 @@ def test_containers_are_grouped_by_compose_project_and_service(window: Browser, 
         keys = (f"com.docker.compose.{key}" for key in ("project", "service", "oneoff"))
         endpoint["labels"] = dict(zip(keys, place.split(), strict=False))
     endpoints.append(endpoints[0] | {"id": "e" * 32})  # a second interface of the same container
-    endpoints[1]["readiness_reason"] = "it was drained"
+    endpoints[1] |= not_ready("drained")
     show(window, tmp_path, told, tab="tables")
     assert window.ask("byId('project-rows').innerText.trim().split('\\n').map(each => each.trim())") == [
         "blog\tweb\t1\th2\tblue",

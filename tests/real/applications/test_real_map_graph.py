@@ -9,7 +9,7 @@ import pytest
 from meshctl.commands import mappolicy
 from meshctl.commands.map import render_page
 from tests.real.rigs.browser import browser
-from tests.real.rigs.mapdata import MARKUP, Scene, applications, documents, host_id
+from tests.real.rigs.mapdata import MARKUP, Scene, applications, documents, host_id, not_ready
 from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
 
 pytestmark = pytest.mark.long
@@ -84,7 +84,7 @@ def test_an_attached_host_is_one_node_with_its_connections(shown):
 def test_replicas_and_interfaces_are_folded_into_nodes_with_hosts_and_health(shown):
     scene = Scene()
     scene.run("shop", web=3)
-    scene.endpoints[0]["readiness_reason"] = "it was drained"
+    scene.endpoints[0] |= not_ready("drained")
     for pod in ("api-7d4b9c8f6d-x2x9z", "api-7d4b9c8f6d-q5w7k", "pg-0", "pg-1", "my-redis"):
         scene.attach(f"{pod}.prod.pod", host_id=host_id(1))
     scene.attach("dns", host_id=host_id(1))
@@ -151,22 +151,22 @@ def test_deliberate_stops_and_removals_are_no_problem(shown):
 
 
 @pytest.mark.parametrize(
-    ("reason", "alone", "beside_a_replica"),
+    ("cause", "alone", "beside_a_replica"),
     [
-        ("its container is stopping", "idle", "ok"),
-        ("it was drained", "idle", "ok"),
-        ("its container has not passed Docker's health check yet", "idle", "ok"),
-        ("its container fails Docker's health check", "fail", "warn"),
-        ("its container is paused", "fail", "warn"),
+        ("stopping", "idle", "ok"),
+        ("drained", "idle", "ok"),
+        ("starting", "idle", "ok"),
+        ("runtime-check", "fail", "warn"),
+        ("paused", "fail", "warn"),
     ],
 )
 def test_a_container_that_is_not_ready_is_a_problem_only_if_it_has_a_fault(
-    shown, reason, alone, beside_a_replica
+    shown, cause, alone, beside_a_replica
 ):
     scene = Scene()
     scene.run("shop", db=1, web=2)
     for endpoint in scene.endpoints[:2]:
-        endpoint["readiness_reason"] = reason
+        endpoint |= not_ready(cause)
     shown.open(scene)
     assert shown.nodes("e.dataset.level") == {"shop/db": alone, "shop/web": beside_a_replica}
 
@@ -272,7 +272,7 @@ def test_problems_that_do_not_fit_the_header_are_a_click_away(shown):
 def test_a_paused_container_a_ping_and_an_unused_address_do_not_look_healthy(shown):
     scene = Scene()
     scene.run("shop", db=1, app=1)
-    scene.endpoints[0]["readiness_reason"] = "its container is paused"
+    scene.endpoints[0] |= not_ready("paused")
     scene.call("shop/app", "shop/db")
     scene.flows[0] |= {"port": "icmp", "state": "sent", "trace_host": "h3"}
     scene.call("shop/app", "unknown:10.1.9.9")
@@ -387,7 +387,7 @@ def test_all_of_1000_containers_are_drawn(shown):
 def test_among_20000_endpoints_the_broken_one_is_drawn_and_search_finds_the_others(shown):
     scene = Scene()
     scene.parts |= documents(300, 20_000)
-    scene.parts["records"]["endpoints"][-1]["readiness_reason"] = "it is unhealthy"
+    scene.parts["records"]["endpoints"][-1] |= not_ready("runtime-check")
     shown.open(scene)
     before = shown.boxes()
     assert before["blue/web19999"]["bottom"] < 700
@@ -493,7 +493,7 @@ def test_an_ended_endpoint_is_red_while_calls_to_it_fail_and_then_yellow_for_ten
 def test_a_killed_endpoint_is_one_node_before_its_record_ends_and_after_it_as_a_service(shown):
     scene = Scene()
     scene.attach("app")
-    db = scene.attach("db", readiness_reason="its container has ended, or its interface was deleted")
+    db = scene.attach("db", **not_ready("ended"))
     scene.parts["records"]["services"] = [
         service("db", {"id": db["id"], "state": "unhealthy"}) | {"project": ""}
     ]
@@ -512,14 +512,11 @@ def test_every_problem_offers_a_command(shown):
     scene = Scene()
     scene.run("shop", app=1, far=1, cache=1)
     scene.parts["now"]["members"][2]["state"] = "failed"
-    reasons = {
-        "sick": "its container fails Docker's health check",
-        "paused": "its container is paused",
-        "down": "its interface is down",
-        "backend": "it fails the health check of service api, web",
-    }
-    for name, reason in reasons.items():
-        scene.attach(name, host_id=host_id(1), readiness_reason=reason)
+    for name, cause in {"sick": "runtime-check", "paused": "paused", "down": "interface-down"}.items():
+        scene.attach(name, host_id=host_id(1), **not_ready(cause))
+    backend = scene.attach("backend", host_id=host_id(1), **not_ready("service-check"))
+    failing = {"id": backend["id"], "state": "unhealthy", "cause": "service-check"}
+    scene.parts["records"]["services"] = [service("api", failing) | {"project": ""}]
     scene.attach("orphan", host_id=host_id(1), why="its parent was deleted")
     scene.call("outside:203.0.113.9", "shop/cache", "unanswered")
     scene.call("endpoint:gone", "shop/app", "denied")
@@ -531,6 +528,7 @@ def test_every_problem_offers_a_command(shown):
         shown.window.ask(f"byId('alerts').children[{number}].click()")
         offered[problem.partition(":")[0]] = shown.commands()[0]
     assert offered == {
+        "blue/api": "meshctl service inspect blue/api",
         "blue/backend": "meshctl trace backend api",
         "blue/down": "meshctl endpoint inspect down",
         "blue/orphan": "meshctl doctor",

@@ -10,8 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshd.model import WITHOUT_DOCKER
-from meshd.runtimes.docker.containers.crashes import LEFT_DOWN
+from meshd.model import LEFT_DOWN, WITHOUT_DOCKER
 from meshd.runtimes.docker.containers.crashwatch import POLL_S, SETTLE_S
 from meshd.runtimes.docker.helper.runs import STARTUP_S
 from tests.real.rigs.endings import KILLED, SERVER, SOON_S, compose, connect, ever_reported, expect, kill

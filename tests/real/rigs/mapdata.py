@@ -13,6 +13,12 @@ def host_id(number: int) -> str:
     return f"{number:08x}" * 4
 
 
+def not_ready(cause: str) -> dict[str, str]:
+    """Return the fields of an endpoint that is not ready."""
+    reasons = {"drained": "it was drained", "paused": "its container is paused"}
+    return {"readiness_cause": cause, "readiness_reason": reasons.get(cause, "it is not ready")}
+
+
 def documents(hosts: int, endpoints: int, findings: list[dict[str, str]] | None = None) -> dict[str, Any]:
     """Make what the daemons of a cluster would say: hosts h1 to hN, and endpoints on them in turn, in one network."""
     members = [
@@ -107,7 +113,7 @@ class Scene:
         """Stop a service's first container, and have `status` report it."""
         self.stop(project, service)
         self.status["crashed"].append(
-            {"name": f"{project}-{service}-1", "host": "h2", "reason": "exit code 137", "restarting": False,
+            {"name": f"{project}-{service}-1", "host": "h2", "reason": "exit code 137", "exited": True, "restarting": False,
              "service": f"{project}/{service}"}
         )  # fmt: skip
 

@@ -459,7 +459,7 @@ async def test_reload_tells_what_changed_and_a_wrong_file_is_an_error_that_names
         (
             "/v1/endpoints",
             WEB | {"aliases": ["a"] * 65},
-            "aliases: more than 64 entries; nothing was changed",
+            "aliases: more than 64 entries",
         ),
         ("/v1/endpoints", WEB | {"publish": ["80:80"]}, "publish: unknown field"),
         ("/v1/endpoints", {"network": "blue"}, "netns: missing"),

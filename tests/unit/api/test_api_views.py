@@ -173,7 +173,7 @@ async def test_its_own_host_knows_most_of_an_endpoint_and_one_without_its_networ
     usual = shown(said) | {
         "id": made.id.hex(), "network": "blue", "network_id": blue.id.hex(), "host": "host1", "host_id": one.me.hex(),
         "ips": ["10.1.0.2/20", "fd00::2/64"], "state": "up", "why": "", "runtime": "", "runtime_id": "", "allow": [],
-        "labels_pending": False, "readiness": "ready", "readiness_reason": "",
+        "labels_pending": False, "readiness": "ready", "readiness_reason": "", "readiness_cause": "",
     }  # fmt: skip
     for host, differs in (
         (two, {}),

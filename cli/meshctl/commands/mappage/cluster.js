@@ -21,7 +21,7 @@ function rated(service) {
   return {...service, ready, down, level: down ? "fail" : level};
 }
 
-const backendLevel = ({state, reason}) => state === "ready" ? "ok" : isFault(reason) ? "fail" : "idle";
+const backendLevel = ({state, cause}) => state === "ready" ? "ok" : ROUTINE.includes(cause) ? "idle" : "fail";
 
 /** Collect the problems, merge those that several hosts report, and mark the hosts at fault. */
 function problems(hosts) {

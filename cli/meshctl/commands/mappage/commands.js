@@ -18,7 +18,7 @@ const traceFrom = (container, ...words) => command(container.host, "meshctl", "t
 function nodeCommands(node) {
   const {crashes, running, services, status} = node;
   return [
-    ...crashes.map(({host, name, reason}) => reason.includes("exit code") ? command(host, "docker", "logs", name) : command(host, "meshctl", "status")),
+    ...crashes.map(({host, name, exited}) => exited ? command(host, "docker", "logs", name) : command(host, "meshctl", "status")),
     ...[...running.values()].filter(each => each.faulty).slice(0, BACKENDS).map(faultCommand),
     ...services.filter(each => each.down || each.level === "warn").map(each => command("", "meshctl", "service", "inspect", `${each.network}/${each.name}`)),
     !running.size && status !== "finished" && traceToStopped(node),
@@ -26,12 +26,12 @@ function nodeCommands(node) {
 }
 
 function faultCommand(container) {
-  const {name, host, hostFailed, problem, condition} = container;
+  const {id, name, host, hostFailed, cause, condition} = container;
   if (hostFailed) return command("", "meshctl", "ping", host);
   if (condition === "stale") return command(host, "meshctl", "doctor");
-  if (condition === "paused" || problem.includes("Docker")) return command(host, "docker", "inspect", "--format", "{{json .State}}", name);
-  const [, service] = problem.match(/health check of service ([^,]+)/) ?? [];
-  return service ? traceFrom(container, service) : command(host, "meshctl", "endpoint", "inspect", argumentFor(container));
+  if (["paused", "runtime-check"].includes(cause)) return command(host, "docker", "inspect", "--format", "{{json .State}}", name);
+  const service = said.records.services.find(({backends}) => backends.some(each => each.id === id && each.cause === "service-check"));
+  return service ? traceFrom(container, service.name) : command(host, "meshctl", "endpoint", "inspect", argumentFor(container));
 }
 
 /** A stopped container often has no flow to supply the command, so trace from a neighbour. */

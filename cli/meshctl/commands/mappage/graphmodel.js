@@ -7,11 +7,9 @@ const STATES = ["denied", "unresolved", "unanswered", "audit", "ok", "sent", "ba
 const FAILURES = {denied: ["✕", "denied"], unresolved: ["?", "unresolved"], unanswered: ["?", "unanswered"], audit: ["!", "audited"]};
 const BADGES = {guest: "VM", client: "VPN"};  // by the endpoint's kind
 const EXTERNAL = {outside: "outside", unknown: "unused IP", host: "hosts"};  // node titles, by the party's kind
-// A word for each readiness_reason that contains the key. Any other reason means "unhealthy".
-const CONDITIONS = {
-  "is paused": "paused", "is stopping": "stopping", "drained": "drained", " has not ": "starting", "has ended": "ended", "no virtual machine": "not running",
-};
-const ROUTINE = ["starting", "stopping", "drained"];  // the conditions that are no problem
+// A word for each readiness_cause. Any other cause means "unhealthy".
+const CONDITIONS = {paused: "paused", stopping: "stopping", drained: "drained", starting: "starting", ended: "ended", "no-guest": "not running"};
+const ROUTINE = ["starting", "stopping", "drained"];  // the causes that are no problem
 const PROVISIONAL_NAME = /^[0-9a-f]{12}$/;  // that of a Docker container until Docker has reported its own
 // The suffix that a Deployment, DaemonSet or StatefulSet gives its pods. Kubernetes generates no vowels.
 const POD_SUFFIX = /(-[b-df-hj-np-tv-xz2-9]{6,10})?-[b-df-hj-np-tv-xz2-9]{5}$|-\d+$/;
@@ -58,11 +56,10 @@ function clock(seconds) {
 }
 const lastRan = ({host, stopped_at}) => `last ran on ${cluster.short(host)}${stopped_at ? `, until ${clock(stopped_at)}` : ""}`;
 
-function conditionOf({why, readiness_reason: reason}) {
+function conditionOf({why, readiness_reason: reason, readiness_cause: cause}) {
   if (why) return "stale";
-  return reason && (Object.entries(CONDITIONS).find(([words]) => reason.includes(words))?.[1] ?? "unhealthy");
+  return reason && (CONDITIONS[cause] ?? "unhealthy");
 }
-const isFault = reason => Boolean(reason) && !ROUTINE.includes(conditionOf({readiness_reason: reason}));
 
 /** Groups (projects, namespaces, networks and hosts), their nodes (containers with their replicas), and the edges between nodes. */
 class Graph {
@@ -137,7 +134,8 @@ class Graph {
     container.networks.push(network);
     container.problem ||= container.hostFailed ? "its host has failed" : endpoint.why || endpoint.readiness_reason;
     container.condition ||= conditionOf(endpoint);
-    if (!container.faulty && isFault(container.problem)) Object.assign(container, {id: endpoint.id, faulty: true});
+    const isFault = hostFailed || endpoint.why || endpoint.readiness_reason && !ROUTINE.includes(endpoint.readiness_cause);
+    if (!container.faulty && isFault) Object.assign(container, {id: endpoint.id, cause: endpoint.readiness_cause, faulty: true});
     this.index.set(endpoint.id, node);
   }
 

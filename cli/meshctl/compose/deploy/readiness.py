@@ -107,7 +107,7 @@ def _why_not_ready(rollout: Rollout, container: Record, balanced: Collection[str
     if state not in ("running", "healthy"):
         return state
     if is_replica and (why := rollout.why_not_balanced(container)):
-        return why.replace("it fails", "it does not yet pass")
+        return why
     if state == "healthy" or (is_replica and "check=" in rollout.balanced[service]):
         return ""
     details = inspect("container", container["id"]).get("State", {})

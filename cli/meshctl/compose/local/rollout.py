@@ -152,6 +152,8 @@ class Rollout:
         """Say why a replica gets no connections, or return "" if it does."""
         found = [each for _, each in waiting.service_backend_pairs(self.client, self.plan.me, [container])]
         for backend in found:
+            if backend.get("cause") == "service-check":
+                return "it does not yet pass the service's health check"
             if backend["state"] not in ("ready", "draining"):
                 return str(backend["reason"] or backend["state"])
         is_missing = len(found) < self._expected_service_count(container["service"])

@@ -17,7 +17,7 @@ import trio
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds
 from meshd.core.plan.host import forwarding
-from meshd.core.plan.objects import BlockingChainFinding, Finding
+from meshd.core.plan.objects import BlockingChainFinding, DeviceFinding, Finding
 from meshd.core.state.networks.prefixes import parse_used_prefix
 from meshd.errors import KernelError, MeshdError
 from meshd.features.diagnose.evidence import known, sites, survey
@@ -202,7 +202,6 @@ async def _missing_kernel_objects(cluster: Cluster, request: EvidenceRequest) ->
     """List the missing kernel objects that this path needs."""
     network = bytes.fromhex(request.network)
     devices = {names.bridge(network), names.vxlan(network)}
-    links = {*map(kinds.LINK.text, devices)}
     hosts = [cluster.hosts.get(bytes.fromhex(each.host)) for each in request.ends]
     identifiers: set[str] = set()
     for end in request.ends:
@@ -213,9 +212,9 @@ async def _missing_kernel_objects(cluster: Cluster, request: EvidenceRequest) ->
     def concerns_path(finding: Finding) -> bool:
         if isinstance(finding, BlockingChainFinding) or (finding.object, finding.what) == main_tables:
             return True
-        if finding.object == "addr" and devices.intersection(finding.what.split()):
+        if isinstance(finding, DeviceFinding) and finding.device in devices:
             return True
-        return finding.what in links or not identifiers.isdisjoint(_WORD.findall(finding.what))
+        return not identifiers.isdisjoint(_WORD.findall(finding.what))
 
     missing = (await cluster.reconciler.diff())["missing"]
     return tuple(filter(concerns_path, missing))

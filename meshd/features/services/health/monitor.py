@@ -210,7 +210,7 @@ class Monitor:
         before = change.former
         after = change.body
         if isinstance(before, Endpoint) and isinstance(after, Endpoint):
-            state, reason = readiness.overall_readiness(after)
+            state, reason, _ = readiness.overall_readiness(after)
             if state != readiness.overall_readiness(before).state:
                 fields = endpoint_event_fields(self._cluster, change.key.id, after)
                 self._cluster.events.publish("endpoint-readiness", **fields, state=state, reason=reason)

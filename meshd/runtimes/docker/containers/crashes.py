@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from meshd.model import SIDECAR_CUT_OFF, Crash
+from meshd.model import LEFT_DOWN, SIDECAR_CUT_OFF, START_FAILED, Crash
 from meshd.runtimes.docker.helper.exits import ContainerExit
 from meshd.runtimes.docker.helper.runs import SavedRun
 
@@ -25,7 +25,6 @@ STABLE_MIN_S = 20
 STABLE_MAX_S = 1800
 RECENT_S = 24 * 3600  # an upgrade must not raise alarms about containers that were abandoned long ago
 JOB_MAX_S = 600.0  # a job may pass a health check too, so only a longer run shows that it is a server
-LEFT_DOWN = "not started again after Docker or the host restarted"
 
 
 class Sighting(msgspec.Struct, frozen=True):
@@ -72,7 +71,7 @@ def _why_down(run: SavedRun, exits: Sequence[ContainerExit], facts: Circumstance
     if run.start_failed:
         if own_exit and run.restarts:
             return f"{_exit_reason(own_exit)}, and Docker could not restart it"
-        return "Docker could not start it"
+        return START_FAILED
     if not run.started_at or was_stopped(run, exits, facts):
         return ""
     if seen and seen.dockerd_started_at < facts.dockerd_started_at and not own_exit:

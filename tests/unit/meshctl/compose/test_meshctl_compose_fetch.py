@@ -4,6 +4,8 @@ import shutil
 
 import pytest
 
+from meshctl.compose.local.rollout import Rollout
+from meshctl.errors import Failed
 from tests.support import deployedshop
 from tests.support.deployedshop import COMPOSE, FILES
 from tests.support.simulateddocker import CRASH, Image
@@ -34,6 +36,19 @@ def test_fetch_restores_all_that_was_deleted_with_a_secret(shop, has_revisions, 
     assert f"fetch {holder}" in shop.run("host1", "up --all", 1)
     shop.run("host1", f"fetch {holder}")
     assert {name: shop.path("host1", name).read_text() for name in FILES} == FILES
+
+
+@pytest.mark.parametrize(("step", "unchanged"), [("__init__", True), ("prepare", False)])
+def test_a_refusal_says_that_nothing_was_changed_only_before_the_first_change(
+    shop, monkeypatch, step, unchanged
+):
+    def refuse(*_):
+        raise Failed("the daemon refuses", unchanged=True)
+
+    monkeypatch.setattr(Rollout, step, refuse)
+    said = shop.run("host1", "up --all", 1)
+    assert "the daemon refuses" in said
+    assert ("nothing was changed" in said) == unchanged
 
 
 def test_fetch_closes_a_folder_that_protects_a_secret(shop):

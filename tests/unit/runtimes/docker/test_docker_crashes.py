@@ -12,9 +12,9 @@ from meshd.features.hosts.health import crashed_containers
 from meshd.features.services import manage
 from meshd.features.services.model.records import SettingsSource
 from meshd.features.services.model.spec import ServiceRequest
-from meshd.model import SIDECAR_CUT_OFF, ContainerRef, FormerAddress
+from meshd.model import LEFT_DOWN, SIDECAR_CUT_OFF, ContainerRef, FormerAddress
 from meshd.runtimes.docker.containers.crashalarms import CrashAlarms
-from meshd.runtimes.docker.containers.crashes import LEFT_DOWN, Circumstances, Sighting, judge
+from meshd.runtimes.docker.containers.crashes import Circumstances, Sighting, judge
 from meshd.runtimes.docker.containers.crashwatch import FILE, OUTAGE_S, CrashWatcher
 from meshd.runtimes.docker.helper import engine
 from meshd.runtimes.docker.helper.exits import ContainerExit, ExitTracker

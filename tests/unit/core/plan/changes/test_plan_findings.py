@@ -6,6 +6,7 @@ from meshd.core.plan.changes.findings import list_kernel_differences
 from meshd.core.plan.changes.kinds import FIREWALL
 from meshd.core.plan.elements import build_element, pack_map_data
 from meshd.core.plan.objects import (
+    Addr,
     FdbKey,
     FdbTarget,
     Finding,
@@ -64,3 +65,10 @@ def test_kernel_error_is_appended_to_a_finding_unless_it_repeats_the_reason(refu
         KernelObjects(), KernelDump(tables("a")), {FIREWALL: refusal}, "meshd-8472"
     )
     assert found["stale"] == [Finding("nft", "tables inet meshd-8472 and bridge meshd-8472", why)]
+
+
+def test_a_missing_device_or_address_names_its_device():
+    want = bridges("mo1")
+    want.addrs[Addr("mo2", IP, 24)] = None
+    missing = list_kernel_differences(want, KernelDump(KernelObjects()))["missing"]
+    assert [(each.object, each.device) for each in missing] == [("link", "mo1"), ("addr", "mo2")]
