@@ -123,6 +123,7 @@ def programs():
             stack.enter_context(closing(Server(each))) for each in ("meshctl", "meshd", "meshd")
         )
         normal_meshctl, normal_start = Host.meshctl, daemon.start
+        normal_listener = acceleration.start_listener
 
         def meshctl(host, *args):
             if NOT_FORKED & {*args} or len(args) > ARGUMENTS_MAX:
@@ -137,7 +138,9 @@ def programs():
             server = daemons[ord(host_dir.name[-1]) % 2]
             return start_daemon(server, keeper, host_dir, config, log, mounts, manager or daemon.Manager())
 
-        def start_listener(keeper, path, log):
+        def start_listener(keeper, path, log, package):
+            if package:
+                return normal_listener(keeper, path, log, package)
             with acceleration.listen(path) as listener, log.open("ab") as output:
                 return daemons[0].fork(["listener"], {}, output, output, beside=keeper, sockets=[listener])
 

@@ -30,9 +30,13 @@ _YOUNG_MAP = {"key_size:\t28", "value_size:\t12"}  # in /proc/PID/fdinfo
 _PIDFD_GETFD = 438  # the system call's number on all architectures
 
 
-def start_listener(keeper: int, path: Path, log: Path) -> subprocess.Popen[bytes]:
-    """Listen at ``path`` like meshd-acceleration.socket, in the namespaces of the process ``keeper``."""
-    helper = children.module_command_line("meshd", "--acceleration-loader")
+def start_listener(keeper: int, path: Path, log: Path, package: Path | None) -> subprocess.Popen[bytes]:
+    """Listen at ``path`` like meshd-acceleration.socket, in the namespaces of the process ``keeper``.
+
+    ``package`` is a ``meshd`` directory to run instead of the installed one.
+    """
+    first = [package.parent] if package else []
+    helper = children.module_command_line("meshd", "--acceleration-loader", search_first=first)
     with listen(path) as listener, log.open("ab") as output:
         return subprocess.Popen(
             [*inside(keeper), sys.executable, "-IS", "-c", ACCEPTING, *helper],
