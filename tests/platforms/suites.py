@@ -66,9 +66,6 @@ KERNEL_INDEPENDENT = (
 """Files in tests/kernel that test meshd's own logic or another program. No guest runs them."""
 
 KERNEL_JOBS = {
-    "packets with and without acceleration": ("acceleration/*_differential.py",),
-    "acceleration and NICs' drivers": ("acceleration/*_offloads.py", "acceleration/*_stacked_nics.py"),
-    "acceleration": ("acceleration/*",),
     "nftables and services": ("*_nft.py", "*_pruning.py", "*_rulesets.py", "*_services.py"),
     "firewall": ("firewall/*",),
     "policy": ("policy/*",),
@@ -77,8 +74,15 @@ KERNEL_JOBS = {
 }
 """Title -> the files of a job on Linux 6.1. A file belongs to the first job that matches it."""
 
+ACCELERATION_JOBS = {
+    "packets with and without acceleration": ("*_differential.py",),
+    "acceleration and NICs' drivers": ("*_offloads.py", "*_stacked_nics.py"),
+    "acceleration": ("*",),
+}
+"""Like KERNEL_JOBS, for tests/kernel/acceleration. These run on Linux 6.12, because 6.1 does not accelerate."""
+
 LAB_JOBS = {
-    "acceleration": ("acceleration/*",),
+    "settings of acceleration": ("acceleration/*",),
     "commands": ("commands/*",),
     "advice": ("advice/*",),
     "ipvlan": ("*_ipvlan.py",),
@@ -90,7 +94,7 @@ LAB_JOBS = {
 }
 """Like KERNEL_JOBS, for the labs with the guest marker."""
 
-LABS_WITH_BR_NETFILTER = ("acceleration", "commands")
+LABS_WITH_BR_NETFILTER = ("settings of acceleration", "commands")
 """The other jobs begin without the module, which this machine's kernel may have built in."""
 
 LAB_VARIANTS = (
@@ -105,7 +109,6 @@ LAB_VARIANTS = (
 """Expressions for -k: marked labs that ask nothing more of the kernel than the others do. No guest runs them."""
 
 KERNEL_TESTS_ON_6_12 = (
-    "acceleration/*_attachment.py",  # each kernel's verifier must accept the programs
     "devices/*_links.py",
     "devices/*_supported.py",
     "devices/*_uppers.py",
@@ -114,12 +117,6 @@ KERNEL_TESTS_ON_6_12 = (
     "rtnetlink/*_neighbours.py",
     "policy/*_sctp.py",
 )
-DRIVER_TESTS_ON_6_12 = (
-    "tests/kernel/acceleration/test_kernel_received_offloads.py",
-    "tests/kernel/acceleration/test_kernel_sent_offloads.py",
-    "tests/kernel/acceleration/test_kernel_stacked_nics.py",
-)
-"""Debian 13 has this kernel series, which accelerates by default."""
 
 LABS_ON_6_12 = (
     "tests/lab/acceleration/test_lab_acceleration.py",
@@ -144,7 +141,7 @@ def quick() -> list[Job]:
         Job("kernel-dependent tests", "6.1", (*PYTEST, *KERNEL_DEPENDENT)),
         Job("kernel tests", debian13.NAME, (*PYTEST, "tests/kernel")),
         Job("policy against real packets", "6.1", (*PYTEST, "--seeds=1", POLICY_PROPERTY)),
-        Job("acceleration on emulated NICs", "6.1", (*LONG_PYTEST, *ACCELERATION_ON_NICS), nics=ALL_NICS),
+        Job("acceleration on emulated NICs", "6.12", (*LONG_PYTEST, *ACCELERATION_ON_NICS), nics=ALL_NICS),
     ]
 
 
@@ -164,7 +161,8 @@ def full() -> list[Job]:
 def _on_oldest_kernel() -> list[Job]:
     """Return the jobs for Linux 6.1, which runs every test whose subject depends on the kernel."""
     jobs = []
-    kernel_tests = [file for file in _test_files("kernel") if not _matches(file, KERNEL_INDEPENDENT)]
+    left_out = (*KERNEL_INDEPENDENT, "acceleration/*")
+    kernel_tests = [file for file in _test_files("kernel") if not _matches(file, left_out)]
     for title, files in _split(kernel_tests, KERNEL_JOBS).items():
         command = (*WITH_BR_NETFILTER, *LONG_PYTEST, *files)
         jobs.append(Job(f"kernel tests: {title}", "6.1", command, nics=ALL_NICS))
@@ -174,14 +172,15 @@ def _on_oldest_kernel() -> list[Job]:
         prefix = WITH_BR_NETFILTER if title in LABS_WITH_BR_NETFILTER else ()
         jobs.append(Job(f"labs: {title}", "6.1", (*prefix, *MARKED_PYTEST, *without_variants, *files)))
 
-    accelerated = (*MARKED_PYTEST, "tests/lab/acceleration/test_lab_acceleration.py")
+    # The verifier of Linux 6.6 lies between this kernel's and that of 6.12.
+    verifier = (*PYTEST, "-k", "only_loading", "tests/kernel/acceleration/test_kernel_attachment.py")
     blocked = (*LONG_PYTEST, "-k", "modules", "tests/lab/faults/test_lab_kernel_options.py")
     readme = (*MARKED_PYTEST, "tests/lab/commands/test_lab_hosts.py")
     tunnel = (*LONG_PYTEST, "-k", "booted_with", "tests/lab/advice/test_lab_advice_tunnels.py")
     return [
         *jobs,
         Job("demo", "6.1", DEMO),
-        Job("acceleration without br_netfilter", "6.1", accelerated),
+        Job("loading the BPF programs", "6.1", verifier),
         Job("blocked modules", "6.1", ("env", "MESHD_BLOCK_MODULES=1", *blocked)),
         Job("README example without IPv6", "6.1", readme, boot_args="ipv6.disable=1"),
         Job("encrypted network without IPv6", "6.1", tunnel, boot_args="ipv6.disable=1"),
@@ -189,13 +188,20 @@ def _on_oldest_kernel() -> list[Job]:
 
 
 def _on_newer_kernel() -> list[Job]:
-    """Return the jobs for Linux 6.12. It lies between two fully tested kernels, so the main paths suffice."""
+    """Return the jobs for Linux 6.12. Apart from acceleration, the main paths suffice on this kernel."""
     files = [file for file in _test_files("kernel") if _matches(file, KERNEL_TESTS_ON_6_12)]
+    programs = [file for file in _test_files("kernel/acceleration") if not _matches(file, KERNEL_INDEPENDENT)]
     return [
+        *(
+            Job(f"kernel tests: {title}", "6.12", (*WITH_BR_NETFILTER, *LONG_PYTEST, *tests), nics=ALL_NICS)
+            for title, tests in _split(programs, ACCELERATION_JOBS).items()
+        ),
+        Job("labs: acceleration", "6.12", (*WITH_BR_NETFILTER, *MARKED_PYTEST, "tests/lab/acceleration")),
         Job("demo with br_netfilter", "6.12", (*WITH_BR_NETFILTER, *DEMO)),
         Job("kernel tests: devices and events", "6.12", (*WITH_BR_NETFILTER, *LONG_PYTEST, *files)),
-        Job("acceleration and NICs' drivers", "6.12", (*LONG_PYTEST, *DRIVER_TESTS_ON_6_12), nics=ALL_NICS),
-        Job("labs: link types and acceleration", "6.12", (*MARKED_PYTEST, *LABS_ON_6_12)),
+        Job(
+            "labs: link types, and acceleration without br_netfilter", "6.12", (*MARKED_PYTEST, *LABS_ON_6_12)
+        ),
     ]
 
 

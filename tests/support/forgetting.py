@@ -1,7 +1,6 @@
 """Makes a host forget its TCP connections, and checks what becomes of them."""
 
 import json
-import os
 import socket
 import struct
 
@@ -11,8 +10,6 @@ from tests.support.policy_bridge import LIMIT_S, waiting
 from tests.support.safety import promise
 
 TABLE = "bridge meshd_policy"
-TRACKS_ALL = os.environ.get("MESHD_TRACKING") != "isolated"
-NEEDS_ALL_TRACKED = pytest.mark.skipif(not TRACKS_ALL, reason='needs firewall.tracking = "all"')
 
 
 def sets_of(*kinds):
@@ -33,6 +30,14 @@ def forget(host):
     """Make a host with an isolation forget all TCP connections, as if they had expired."""
     names = [*sets_of("open", "brief"), "unsure"]
     assert host.run("nft", ";".join(f"flush set {TABLE} m_{name}" for name in names)).returncode == 0
+
+
+def lose_entries(host, ports):
+    """Make a host know none of its TCP connections, like one whose table is newer than these bridge ports."""
+    listed = host.run("nft", "-t", f"list table {TABLE}").stdout
+    script = [f"flush set {TABLE} m_{name}" for name in sets_of("open", "brief") if f" m_{name} " in listed]
+    script += [f'add element {TABLE} m_unsure {{ "{port}" }}' for port in ports]
+    assert host.run("nft", ";".join(script)).returncode == 0
 
 
 def abort(sock):

@@ -10,7 +10,7 @@ from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
-from tests.support.acceleration import is_fast, is_silent, ok, state, talk
+from tests.support.acceleration import is_fast, is_silent, ok, state, talk, wait_fast
 from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, Server, ask, connect, exchange, socket_in
 
@@ -32,6 +32,7 @@ def test_an_endpoint_that_starts_isolated_is_accelerated_only_after_its_isolatio
         assert all(is_silent(flow) for _ in range(3))
     two.wait_in_sync()
     one.json("policy", "rm", one.json("policy", "ls", "--network", overlay)[0]["id"])
+    wait_fast(*hosts)
     assert is_fast(two, stack.enter_context(connect(web.ns, db.v4, 8000, "udp")))
 
 
@@ -51,6 +52,7 @@ def test_one_port_calls_a_neighbour_directly_and_through_its_published_port(
 
 
 @pytest.mark.parametrize("flag", ["--encrypted", "--kubernetes"])
+@pytest.mark.usefixtures("web_and_db")  # so the programs are loaded
 def test_some_networks_stay_on_the_bridge(hosts, new_network, attach, stack, flag):
     if flag == "--encrypted":
         stack.enter_context(wireguard.on_hosts(*hosts))

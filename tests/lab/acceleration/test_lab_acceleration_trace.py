@@ -6,35 +6,12 @@ from contextlib import contextmanager
 import pytest
 
 from meshctl.lab import wires
-from meshctl.lab.host import START_S, wait_for
-from meshd.features.acceleration import loader
-from tests.lab.labtools import released_package
-from tests.support.acceleration import accelerate, state
+from tests.support.acceleration import accelerate
 from tests.support.sockets import SILENCE_S, ask
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 PORT = ("--port", "8000")
-
-
-@pytest.fixture
-def hosts(lab2):
-    """The default setting, under which TCP handshakes are accelerated."""
-    if missing := loader.missing_requirement():
-        pytest.skip(missing)
-    for host in lab2.hosts:
-        if not state(host)["automatic"]:
-            host.configure(acceleration={"enabled": "auto"})
-            host.json("reload")
-    return lab2.hosts
-
-
-@pytest.fixture(autouse=True)
-def _encapsulating(hosts, web_and_db):
-    def is_ready(now):
-        return now["endpoints"] and not (now["kernel_tunnel"] or now["excluded"])
-
-    wait_for("the programs encapsulate", START_S, lambda: all(is_ready(state(host)) for host in hosts))
 
 
 @contextmanager
@@ -83,25 +60,6 @@ def test_only_an_accelerating_host_is_named(lab2, hosts, web_and_db):
         verdict = trace(hosts[0], "web", "db", *PORT)
     assert failed_steps(verdict) == ["acceleration"]
     assert verdict["remedy"].startswith(f"on {hosts[1].name}, set")
-
-
-def test_a_host_with_the_previous_release_is_named_too(lab2, hosts, web_and_db):
-    """It does not say whether it accelerates."""
-    with released_package(lab2, "0.2.2314") as package:
-        hosts[1].stop()
-        try:
-            hosts[1].configure(acceleration={"enabled": False})  # that release does not know "auto"
-            hosts[1].start(package)
-            hosts[0].wait_alive(2)
-            assert trace(hosts[0], "web", "db")["ok"]
-            assert trace(hosts[1], "db", "web")["ok"]
-            with faulty_nic(lab2, hosts[0]):
-                verdict = trace(hosts[0], "web", "db", *PORT)
-        finally:
-            hosts[1].stop()
-            hosts[1].start()
-    assert failed_steps(verdict) == ["acceleration"]
-    assert verdict["remedy"].startswith(f"on {hosts[0].name} and {hosts[1].name}, set")
 
 
 def test_a_service_whose_backends_host_loses_accelerated_packets(lab2, hosts, overlay, web_and_db, stack):

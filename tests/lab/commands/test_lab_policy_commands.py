@@ -9,7 +9,6 @@ from meshctl.lab.host import wait_for
 from meshd.system.agent.housekeeping import REST_AT_MOST_S
 from tests.lab.labtools import released_package
 from tests.support.advice import NOTICED_S
-from tests.support.forgetting import NEEDS_ALL_TRACKED
 from tests.support.published import LAN_V4, V4, asked, served
 from tests.support.safety import promise
 
@@ -49,7 +48,6 @@ def counted(host):
 
 
 @pytest.mark.long
-@NEEDS_ALL_TRACKED
 def test_an_operator_audits_takes_the_suggestion_enforces_and_sees_the_drops(lab3, overlay, shop):
     web, db, cache = shop
     first = lab3.hosts[0]
@@ -91,7 +89,6 @@ def test_an_operator_audits_takes_the_suggestion_enforces_and_sees_the_drops(lab
 
 
 @pytest.mark.long
-@NEEDS_ALL_TRACKED
 def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, tmp_path):
     web, db, _ = shop
     first, file = lab3.hosts[0], tmp_path / "mesh.toml"

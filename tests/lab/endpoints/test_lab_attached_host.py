@@ -12,7 +12,7 @@ from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab import wireguard
 from tests.lab.labtools import Attached, long_except, lose_state, reinstall, released_package
 from tests.support import advice, releases
-from tests.support.acceleration import accelerate, is_fast
+from tests.support.acceleration import is_fast, skip_unless_supported, wait_fast
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, br_netfilter_modes, site_in
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, answers, ask, connect, exchange
@@ -159,10 +159,10 @@ def test_policy_trace_flows_and_the_map_know_the_host(lab2, overlay, attach, sta
 
 @long
 def test_accelerated_containers_and_an_attached_host_reach_each_other(operator, stack):
+    skip_unless_supported()
     one, two = operator.hosts(2, "--ipv6")
     db, web = operator.attach(one, "db"), operator.attach(two, "web")
-    for each in (one, two):
-        accelerate(each)
+    wait_fast(one, two)
     with connect(web.ns, db.v4, 8000) as connection:
         assert is_fast(two, connection)
         host = attach_host(stack, two)

@@ -20,7 +20,7 @@ from tests.lab import wireguard
 from tests.lab.labtools import Attach, NewNetwork, lose_state, reinstall
 from tests.lab.sites import reaches, sites
 from tests.support import advice
-from tests.support.acceleration import accelerate, is_fast, is_silent
+from tests.support.acceleration import is_fast, is_silent, skip_unless_supported, wait_fast
 from tests.support.lab_lanaddress import table
 from tests.support.laptop import Laptop, laptop_on
 from tests.support.safety import promise
@@ -271,8 +271,7 @@ def test_a_client_reaches_an_endpoint_on_a_relayed_host(tmp_path: Path) -> None:
 def test_a_client_is_accelerated_until_it_is_removed(own_lab: tuple[Lab, Laptop]) -> None:
     lab, laptop = own_lab
     one, two = lab.hosts
-    for host in lab.hosts:
-        accelerate(host)
+    skip_unless_supported()
     laptop.up(client_file(one, "blue", "laptop"))
     with ExitStack() as stack:
         connections = []
@@ -282,6 +281,7 @@ def test_a_client_is_accelerated_until_it_is_removed(own_lab: tuple[Lab, Laptop]
             stack.enter_context(closing(Server(ns, host.name)))
             laptop.reaches(ip)
             assert ask(laptop.ns, ip, 8000, size=200_000, seconds=30)[0] == host.name
+            wait_fast(one)
             connections.append(stack.enter_context(connect(laptop.ns, ip, 8000, "tcp")))
             wait_for("the fast path", SETTLE_S, lambda: is_fast(one, connections[-1]))
         two.json("client", "rm", "blue", "laptop")

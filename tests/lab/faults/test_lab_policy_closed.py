@@ -10,7 +10,6 @@ from meshctl.client import Client
 from meshctl.lab.host import wait_for
 from tests.lab.labtools import long_except, lose_state
 from tests.support.acceleration import is_silent
-from tests.support.forgetting import TRACKS_ALL
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, set_br_netfilter, site_in
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange, socket_in
@@ -42,7 +41,7 @@ class Shop:
 
     def _post(self, what, body):
         answer = self.api.post("policy", what, body={"network": self.network, **body})[1]
-        assert [each for each in answer["warnings"] if TRACKS_ALL or "untracked" not in each] == []
+        assert answer["warnings"] == []
         return answer["entries"][0]["id"]
 
 

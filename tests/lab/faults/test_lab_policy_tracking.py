@@ -11,7 +11,6 @@ from tests.lab import wireguard
 from tests.lab.labtools import released_package
 from tests.support import releases
 from tests.support.advice import NOTICED_S
-from tests.support.forgetting import NEEDS_ALL_TRACKED, TRACKS_ALL
 from tests.support.lab_services import PROTOCOLS, set_br_netfilter, site_in
 from tests.support.safety import promise
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
@@ -42,12 +41,6 @@ def allow(lab, network, source, destination, *ports):
     return policy(lab, "allow", network, "--from", source, "--to", destination, *options)["entries"][0]["id"]
 
 
-def ensure_tracking(lab, network):
-    """Start an audit if the hosts would otherwise not track the network's connections."""
-    if not TRACKS_ALL:
-        policy(lab, "isolate", network, "--audit")
-
-
 def is_silent(connection):
     connection.settimeout(SILENCE_S)
     try:
@@ -72,7 +65,6 @@ def test_a_caller_of_a_published_port_is_judged_as_itself(lab2, overlay, serving
     db = serving(host, "db", "--publish", "9090:8000", "--publish", "9090:8000/udp")
     web, cache = serving(host, "web"), serving(host, "cache")
     address = (host.address, 9090)
-    ensure_tracking(lab2, overlay)
     older = {
         caller.name: [stack.enter_context(connect(caller.ns, *address, each)) for each in PROTOCOLS]
         for caller in (web, cache)
@@ -116,7 +108,6 @@ def test_connections_to_a_service_follow_the_policy(
     ]
     service = stack.enter_context(site_in(lab2, attach)).create(network, "store", selector=["app=db"])
     ways = [(ip.partition("/")[0], 80, protocol) for ip in service["ips"] for protocol in PROTOCOLS]
-    ensure_tracking(lab2, network)
     older = [stack.enter_context(connect(caller.ns, *way)) for caller in callers for way in ways]
     assert all(map(exchange, older))
     rule = allow(lab2, network, "*", "store", "80", "80/udp")
@@ -198,7 +189,6 @@ def test_policy_holds_through_the_upgrade_from_a_version_without_tracking(lab2, 
         assert ask(cache.ns, address, 8000, seconds=SILENCE_S) == "TimeoutError"
 
 
-@NEEDS_ALL_TRACKED
 @pytest.mark.parametrize("flushed", [False, True], ids=["kept", "flushed"])
 @pytest.mark.parametrize("options", [(), ("--ipv6",)], ids=["ipv4", "dual"])
 def test_connections_are_known_after_a_rollback_and_an_upgrade(

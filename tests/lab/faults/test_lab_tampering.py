@@ -10,8 +10,9 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE
+from meshd.features.acceleration import loader
 from tests.support import kernelstate
-from tests.support.acceleration import accelerate, state
+from tests.support.acceleration import skip_unless_supported, state, wait_fast
 from tests.support.advice import NOTICED_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -48,7 +49,10 @@ FAULTS = [
 def host(lab2):
     host, other = lab2.hosts
     lab2.provide_wireguard(host, other)
-    accelerate(host)  # first, so that the bridge ports get tc filters
+    if not loader.missing_requirement():  # with the programs loaded, later bridge ports get tc filters
+        host.json("network", "create", "first")
+        host.json("attach", "first", "--netns", lab2.container("first"))
+        wait_fast(host)
     for name, flags in NETWORKS.items():
         host.json("network", "create", name, *flags.split())
         if name == "back":
@@ -66,11 +70,13 @@ def host(lab2):
 
 @pytest.mark.parametrize(("devices", "command"), FAULTS)
 def test_the_kernel_returns_to_its_former_state(host, devices, command):
+    if str(ACCELERATION_PREFERENCE) in command:
+        skip_unless_supported()
     host.stop()  # a daemon backs off after five repairs of one object
     host.start()
     address = f"address {LAN_ADDRESS}/32 dev eth0"
     wait_for("the LAN address", NOTICED_S, lambda: address in kernelstate.read(host.ns))
-    wait_for("acceleration", NOTICED_S, lambda: state(host)["active"])
+    wait_for("acceleration", NOTICED_S, lambda: state(host)["problem"] != "starting")
     host.wait_in_sync()
     before = kernelstate.read(host.ns)
     os.kill(host.pid, signal.SIGSTOP)

@@ -17,7 +17,7 @@ from tests.lab import wireguard
 from tests.lab.capture import Capture
 from tests.lab.labtools import long_except, put_back, released_json, released_package
 from tests.support import advice
-from tests.support.acceleration import accelerate, is_fast
+from tests.support.acceleration import is_fast, skip_unless_supported, wait_fast
 from tests.support.guests import Guest
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes
 from tests.support.safety import promise
@@ -163,9 +163,9 @@ def test_path_that_drops_fragments_is_reported_and_senders_adapt(operator, stack
 
 @long
 def test_update_ends_the_accelerated_clear_text(operator, stack):
+    skip_unless_supported()
     web, db = start_pair(operator)
-    for host in operator.lab.hosts:
-        accelerate(host)
+    wait_fast(*operator.lab.hosts)
     held = stack.enter_context(connect(web.ns, db.v4, 8000))
     wait_for("the fast path", SETTLE_S, lambda: is_fast(web.host, held))
     flood = Ping(web.ns, db.v4, every_ms=2)

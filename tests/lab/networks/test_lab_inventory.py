@@ -4,8 +4,9 @@ from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshd.core.plan import reserved_numbers
 from meshd.core.plan.inventory import ResourceKind
+from meshd.features.acceleration import loader
 from tests.lab import podtools
-from tests.support.acceleration import accelerate
+from tests.support.acceleration import wait_fast
 from tests.support.advice import NOTICED_S, findings, run
 from tests.support.resources import in_use, unlisted
 
@@ -20,7 +21,10 @@ def test_a_busy_host_has_only_listed_resources_and_doctor_knows_them_from_others
     host, other = lab2.hosts
     wires.nft(host.ns, FIREWALL)
     host.configure(feeds={"prometheus": True})
-    accelerate(host)
+    host.json("reload")
+    if accelerates := not loader.missing_requirement():
+        attach(host, new_network())  # with the programs loaded, later bridge ports get tc filters
+        wait_fast(host)
     lab2.provide_wireguard(host, other)
     web, internal = new_network("--ipv6", "--host-access"), new_network("--ipv6", "--internal")
     attach(host, web, "--name=web", "--publish=8081:80")
@@ -36,9 +40,10 @@ def test_a_busy_host_has_only_listed_resources_and_doctor_knows_them_from_others
         (ResourceKind.ROUTING_TABLE, reserved_numbers.ACCESS_TABLES),
         (ResourceKind.ROUTING_TABLE, [reserved_numbers.NAME_TABLE]),
         (ResourceKind.TC_PREFERENCE, [reserved_numbers.BARRIER_PREFERENCE]),
-        (ResourceKind.TC_PREFERENCE, [reserved_numbers.ACCELERATION_PREFERENCE]),
         (ResourceKind.METRIC, [reserved_numbers.FALLBACK_METRIC]),
     ]
+    if accelerates:
+        expected.append((ResourceKind.TC_PREFERENCE, [reserved_numbers.ACCELERATION_PREFERENCE]))
 
     def all_in_use():
         used = in_use(host.ns)

@@ -21,7 +21,7 @@ from tests.lab import wireguard
 from tests.lab.labtools import Attached, no_ping_is_lost
 from tests.real.rigs.booted import BootedHost, base, wait_for
 from tests.support import manual
-from tests.support.acceleration import accelerate, is_fast, talk
+from tests.support.acceleration import accelerate, is_fast, skip_unless_supported, state, talk
 from tests.support.lab_lanaddress import ADDRESSES, wait_for_holder
 from tests.support.lab_services import set_br_netfilter
 from tests.support.laptop import laptop_on
@@ -193,14 +193,10 @@ def test_firewalld_with_a_zone_that_claims_the_containers_addresses(site: Site) 
 
 @pytest.mark.parametrize("firewall", ["firewalld", "ufw"])
 def test_accelerated_connections_pass_and_return_to_the_bridge(site: Site, firewall: str) -> None:
+    """ufw passes the proof, so acceleration goes on until it is turned off. firewalld ends it."""
+    skip_unless_supported()
     set_br_netfilter(site.lab, True)
-    if firewall == "ufw":
-        site.system.sh(f"{documented('ufw')}\nufw --force enable")
-    else:
-        start_firewalld(site)
-        follow_advice(site, "other firewalls")
-    accelerate(site.host)
-    all_works(site)
+    wait_for("acceleration", NOTICED_S, lambda: state(site.host)["endpoints"])
     with closing(Server(site.web.ns, "web")), closing(Server(site.db.ns, "db")), ExitStack() as stack:
         connections = [
             stack.enter_context(connect(client.ns, ip, 8000, kind))
@@ -209,9 +205,17 @@ def test_accelerated_connections_pass_and_return_to_the_bridge(site: Site, firew
             for kind in BOTH
         ]
         assert all(is_fast(site.host, each) for each in connections)
-        accelerate(site.host, on=False)
+        if firewall == "ufw":
+            site.system.sh(f"{documented('ufw')}\nufw --force enable")
+            wait_for("the proof", NOTICED_S, lambda: all(is_fast(site.host, each) for each in connections))
+            accelerate(site.host, on=False)
+        else:
+            start_firewalld(site)
+            follow_advice(site, "other firewalls")
+            wait_for("the ordinary path", NOTICED_S, lambda: state(site.host)["firewall"])
         for each in connections:
             talk(each)
+    all_works(site)
 
 
 def test_firewalld_that_trusts_the_subnets_instead_of_the_bridges_raises_no_alert(site: Site) -> None:

@@ -125,7 +125,6 @@ def use_features(lan: BootedLan, stack: ExitStack) -> dict[str, Callable[[], boo
     (host, peer), flows = lan.hosts, {}
     for each in lan.hosts:
         start_wireguard_go(each)
-    host.sh(r"printf '[acceleration]\nenabled = true\n' >>/etc/meshd/meshd.toml; meshctl reload")
     for network, flags in NETWORKS.items():
         host.sh(f"meshctl network create {network} {flags}")
         ns, ips = attach(host, network, "--name=web", "--publish=8081:8000" * (network == "front"))

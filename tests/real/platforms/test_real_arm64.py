@@ -106,7 +106,6 @@ def test_a_token_from_this_machine_admits_the_guest(mixed):
     a_new_container_reaches(lab, guest, ips)
 
     # These use ctypes and bpf(2), under the system call filters of two units.
-    guest.sh(r"printf '[acceleration]\nenabled = true\n' >>/etc/meshd/meshd.toml; meshctl reload")
     wait_for("acceleration is active", PATIENCE_S, lambda: ask(guest, "status")["acceleration"]["active"])
     guest.sh(f"ip netns exec client bash -c '! : </dev/tcp/{ips[0]}/9' 2>&1 | grep refused")
     assert [each for each in ask(guest, "doctor") if each["state"] == "absent"] == []

@@ -6,7 +6,6 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from meshctl.lab import wires
-from meshd.features.acceleration import loader
 from tests.real.rigs.booted import BootedLan, wait_for
 from tests.real.rigs.bootedmesh import (
     NEXT,
@@ -21,7 +20,7 @@ from tests.real.rigs.bootedmesh import (
     released_deb,
 )
 from tests.support import manual, releases
-from tests.support.acceleration import accelerate, is_fast, is_silent, state, talk
+from tests.support.acceleration import is_fast, is_silent, skip_unless_supported, state, talk
 from tests.support.advice import NOTICED_S
 from tests.support.lab_services import PROTOCOLS
 from tests.support.safety import promise
@@ -77,12 +76,16 @@ print("open", flush=True)
 print(connection.recv(9).decode(), flush=True)
 time.sleep(600)
 """
-SETTING = "\n[acceleration]\nenabled = true\n"
 FIREWALLS_PAGE = manual.page("docs/operation/firewalls.md")
 OPEN_PORTS = {
     "firewalld": manual.lines(FIREWALLS_PAGE, "firewall-cmd"),
     "ufw": manual.lines(FIREWALLS_PAGE, r"ufw allow \d"),
 }
+
+
+@pytest.fixture(autouse=True)
+def _supported():
+    skip_unless_supported()
 
 
 @contextmanager
@@ -97,14 +100,12 @@ def namespace_of(engine, container):
 
 @pytest.mark.conforms("docker", "acceleration")
 def test_dockers_containers_are_accelerated_until_their_label_isolates_them(engines):
-    """By default where the kernel allows that, so Docker's own rules must pass the proof."""
+    """Docker's own rules must pass the proof."""
     one, two = engines[:2]
     one.host.json("network", "create", "blue")
     with ExitStack() as stack:
         for engine, name in ((one, "web"), (two, "db")):
             engine.host.wait_network("blue")
-            if loader.missing_requirement():
-                accelerate(engine.host)
             engine.join("blue")
             stack.enter_context(engine.names_are_read())
             engine.run(name, "blue", "--label", f"meshd.label.app={name}")
@@ -157,15 +158,13 @@ def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_packag
         stack.callback(lan.remove)
         form(lan, packages[VERSION])
         one, two = lan.hosts
-        config = one.sh("cat /etc/meshd/meshd.toml")
-        for host in lan.hosts:
-            host.sh(f"printf '{SETTING}' >>/etc/meshd/meshd.toml && systemctl reload meshd")
-            wait_active(host)
         assert "CapBnd:\t0000000000001000" in one.sh(f"cat /proc/{main_pid(one)}/status")
         server = Container(two, "server", "python3", "-c", SERVER)
         stack.callback(server.end)
         client = Container(one, "client", "python3", "-c", CLIENT, server.address)
         stack.callback(client.end)
+        for host in lan.hosts:
+            wait_active(host)
         goes_on(client)
         assert encapsulated(one) > 25
 
@@ -177,12 +176,10 @@ def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_packag
         install(one, packages[NEXT])
         wait_active(one)
         goes_on(client)
-        assert one.sh("cat /etc/meshd/meshd.toml") == config + SETTING
 
         install(one, earlier)
         wait_active(one)
         goes_on(client)
-        assert one.sh("cat /etc/meshd/meshd.toml") == config + SETTING
         assert one.sh("systemctl --failed --no-legend") == ""
         two.sh("meshctl policy isolate blue --select client --egress")
         two.sh("sleep 1")
@@ -192,7 +189,9 @@ def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_packag
 
 
 @pytest.mark.parametrize("firewall", OPEN_PORTS)
-def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(packages, firewall):
+def test_an_idle_connection_closes_behind_a_firewall_after_an_upgrade_from_the_forced_mode(
+    packages, firewall
+):
     running = "for _ in $(seq 60); do firewall-cmd --state && break; sleep 1; done"
     start = "ufw --force enable" if firewall == "ufw" else running
     with ExitStack() as stack:
@@ -206,8 +205,10 @@ def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(pa
             )
         form(lan, packages[VERSION])
         one, two = lan.hosts
+        earlier = released_deb("0.2.2587")
         for host in lan.hosts:
-            host.sh(f"printf '{SETTING}' >>/etc/meshd/meshd.toml && meshctl reload")
+            install(host, earlier)
+            host.sh(r"printf '\n[acceleration]\nenabled = true\n' >>/etc/meshd/meshd.toml && meshctl reload")
             wait_active(host)
         server = Container(
             two, "server", "python3", "-c", f"{SERVER}connection.close(); import time; time.sleep(600)"
@@ -216,24 +217,22 @@ def test_a_default_firewall_raises_no_alarm_and_lets_an_idle_connection_close(pa
         client = Container(one, "client", "python3", "-c", IDLE_CLIENT, server.address)
         stack.callback(client.end)
         wait_for("a connection", lambda: "open" in client.said, UNIT_S)
-        one.sh("sleep 16")  # an alarm needs two checks
-        for host in lan.hosts:
-            assert ask(host, "status")["health"] == []
+
+        def upgrade(host):
             assert "dport=8000" not in host.sh("cat /proc/net/nf_conntrack")
-            host.sh("sed -i 's/^enabled = true/enabled = false/' /etc/meshd/meshd.toml && meshctl reload")
-        wait_for(
-            "acceleration ends", lambda: not any(acceleration(each)["active"] for each in lan.hosts), UNIT_S
-        )
+            wait_for("the table", lambda: "meshd_closing" in host.sh("nft list tables"), NOTICED_S)
+            install(host, packages[VERSION])
+            wait_for("the table is gone", lambda: "meshd_closing" not in host.sh("nft list tables"), UNIT_S)
+            assert host.sh("journalctl -u meshd").count("true now means") == 1
+
+        upgrade(one)
+        upgrade(two)
         one.sh("touch /run/close")
         wait_for("both ends close", lambda: "closed" in client.said, UNIT_S)
-
-        one.sh("meshctl leave --yes")
-        wait_for("the table is gone", lambda: "meshd_closing" not in one.sh("nft list tables"), UNIT_S)
+        wait_for("no alarm", lambda: not any(ask(host, "status")["health"] for host in lan.hosts), NOTICED_S)
 
 
-def test_by_default_an_isolation_knows_a_connection_that_opened_just_before_a_crash(packages):
-    if missing := loader.missing_requirement():
-        pytest.skip(missing)
+def test_an_isolation_knows_a_connection_that_opened_just_before_a_crash(packages):
     with ExitStack() as stack:
         lan = BootedLan(2)
         stack.callback(lan.remove)
@@ -261,36 +260,22 @@ def test_by_default_an_isolation_knows_a_connection_that_opened_just_before_a_cr
         two.sh("meshctl policy rm $(meshctl policy ls -q)")
         wait_active(two)
         install(two, released_deb(releases.PREVIOUS))
-        assert (stored(), two.sh("systemctl --failed --no-legend")) == ("0", "")
+        wait_for(
+            "only the new map is stored", lambda: acceleration(two).get("active") and stored() == "1", UNIT_S
+        )
+        assert two.sh("systemctl --failed --no-legend") == ""
         assert ask(two, "status")["health"] == []
 
 
-def test_the_nics_qdisc_outlasts_a_stop_but_not_the_package(packages):
+def test_status_says_that_the_helper_is_not_running(packages):
     with ExitStack() as stack:
         lan = BootedLan(1)
         stack.callback(lan.remove)
         form(lan, packages[VERSION])
         (host,) = lan.hosts
-        install(host, released_deb(releases.PREVIOUS))  # it gives the NIC a qdisc on all kernels
-        host.sh(f"printf '{SETTING}' >>/etc/meshd/meshd.toml && meshctl reload")
+        host.sh("systemctl stop meshd-acceleration.socket")
+        stack.callback(Container(host, "web", "sleep", "600").end)
+        wait_for("the reason", lambda: "root helper" in host.sh("meshctl status -v"), NOTICED_S)
+        assert ask(host, "status")["health"] == []
+        host.sh("systemctl start meshd-acceleration.socket && meshctl reload")
         wait_active(host)
-        install(host, packages[VERSION])
-        wait_active(host)
-        assert "clsact" in host.sh("systemctl stop meshd && tc qdisc | grep -v ' dev mo'")
-        assert "clsact" not in host.sh("dpkg --remove meshd && tc qdisc | grep -v ' dev mo'")
-
-
-@pytest.mark.remedy("acceleration-inactive")
-def test_status_says_how_to_start_the_helper(packages):
-    lan = BootedLan(1)
-    try:
-        form(lan, packages[VERSION])
-        (host,) = lan.hosts
-        host.sh(f"systemctl stop meshd-acceleration.socket; printf '{SETTING}' >>/etc/meshd/meshd.toml")
-        host.sh("meshctl reload")
-        wait_for("a warning", lambda: "is not active" in host.sh("meshctl status"), NOTICED_S)
-        host.sh(re.search("acceleration is not active.*then run: (.*)", host.sh("meshctl status"))[1])
-        wait_active(host)
-        wait_for("the warning to end", lambda: "is not active" not in host.sh("meshctl status"), NOTICED_S)
-    finally:
-        lan.remove()

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from meshd.features.acceleration import loader
 from tests.real.rigs import conda
 from tests.real.rigs.booted import ROOT, WRITABLE_CGROUPS, BootedHost, BootedLan, wait_for
 from tests.real.rigs.bootedmesh import (
@@ -104,7 +105,7 @@ COMMANDS = {
     "meshd --check": "ok",
 }
 """Commands that start another program, read a data file or import a library late, and a part of their output."""
-SETTINGS = r"[docker]\nsync_networks = true\n[acceleration]\nenabled = true\n"
+SETTINGS = r"[docker]\nsync_networks = true\n"
 
 
 @pytest.mark.parametrize("host", [("docker.io", "wireguard-go")], indirect=True, ids=["docker"])
@@ -125,7 +126,8 @@ def test_the_main_commands_work_however_meshd_was_installed(
     for name in ("web", "api"):
         host.sh(f"docker run -d --init --name {name} --network blue box busybox httpd -f -p 127.0.0.1:8000")
         shows("meshctl endpoint ls", name)
-    shows(f"ls -l /proc/{main_pid(host)}/fd", "bpf-map")
+    if not loader.missing_requirement():
+        shows(f"ls -l /proc/{main_pid(host)}/fd", "bpf-map")
     for script, expected in COMMANDS.items():
         said = host.sh(f"exec 2>&1; cd /root; {script}")
         assert expected in said, script
