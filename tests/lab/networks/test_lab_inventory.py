@@ -23,8 +23,9 @@ def test_a_busy_host_has_only_listed_resources_and_doctor_knows_them_from_others
     host.configure(feeds={"prometheus": True})
     host.json("reload")
     if accelerates := not loader.missing_requirement():
-        attach(host, new_network())  # with the programs loaded, later bridge ports get tc filters
+        attach(host, fast := new_network())
         wait_fast(host)
+        attach(host, fast)  # a bridge port gets a tc filter only if its network is already accelerated
     lab2.provide_wireguard(host, other)
     web, internal = new_network("--ipv6", "--host-access"), new_network("--ipv6", "--internal")
     attach(host, web, "--name=web", "--publish=8081:80")
