@@ -110,7 +110,7 @@ async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], req
             address = cluster.node.routes.stream_address(host, address)
             raise NoReplyError(
                 f"host {called} does not answer at {address} over TCP: the network may block or lose "
-                "packets, or meshd there may be down or too old for queries"
+                "packets, or meshd there may be down"
             ) from None
     if error := replies[-1].error:
         raise ReplyError(called, error)

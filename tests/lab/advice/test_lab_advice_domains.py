@@ -82,6 +82,8 @@ def test_0_2_2314_ignores_an_internal_domain_rule_and_an_upgrade_closes_what_it_
 
     def restart(*package):
         host.stop()
+        if package:  # that release cannot take over this version's tables
+            host.run("nft", "flush", "ruleset")
         host.start(*package)
         host.wait_in_sync()
         wait_for("meshd answers", 30, lambda: dnssite.ask(worker, "worker", timeout=1))

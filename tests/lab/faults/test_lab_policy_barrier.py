@@ -250,6 +250,7 @@ def test_endpoints_stay_closed_and_connected_in_an_upgrade(lab2, make_site, stac
     host, calls, old = site.one, [], stack.enter_context(released_package(lab2, release))
     pairs = [(site.web, site.db), (site.db, site.far), (site.job, site.web), (site.far, site.job)]
     host.stop()
+    host.run("nft", "flush", "ruleset")  # so that the upgrade finds the release's own tables
     host.start(old)
     host.wait_in_sync()
     with flooding(site.forbidden()) as arrived:

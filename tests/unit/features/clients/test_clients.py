@@ -155,7 +155,7 @@ async def test_a_client_beside_an_attached_host_is_applied_and_exported(site):
     assert dict(site.two.endpoints) == before
 
 
-async def test_an_attached_host_of_the_previous_release_is_refused_also_by_apply(site):
+async def test_an_attached_host_with_0_2_2314_is_refused_also_by_apply(site):
     await attach_host(site.two.features.endpoints.ctx, HostAttachRequest("blue"))
     site.world.announce_capabilities(site.two, tuple({*SUPPORTED} - {CAPABILITY}))
     with pytest.raises(Conflict, match="host2 is attached to network blue"):
