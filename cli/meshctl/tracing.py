@@ -12,7 +12,7 @@ from meshctl.client import Client
 from meshctl.errors import CommandError, NotFound
 from meshctl.namespaces import accelerated, evidence, lookup
 from meshctl.namespaces.resolver import DOMAIN, MESHD
-from meshctl.table import escape_unprintable
+from meshctl.table import abbreviate_names, escape_unprintable
 
 WATCH_POLL_S = 1.0  # how often the daemon is asked whether it has begun to watch
 REPLICAS_MAX = 32
@@ -126,9 +126,7 @@ class Tracer:
         elif not addresses:
             detail = f"{source_name} resolves {fqdn}, but not {name}"
         else:
-            detail = f"{source_name} resolves {name} to {', '.join(sorted(addresses)[:3])}"
-            if len(addresses) > 3:
-                detail += f" and {len(addresses) - 3} more"
+            detail = f"{source_name} resolves {name} to {abbreviate_names(sorted(addresses))}"
             if not target["id"]:
                 return [_diagnosis_step("name", source, detail)], ()
             replicas = [each["end"]["ip"] for each in ends.get("replicas", [])]

@@ -48,6 +48,7 @@ from meshd.model.fields import Seen as Seen
 from meshd.model.fields import SessionId as SessionId
 from meshd.model.fields import Short as Short
 from meshd.model.fields import Signature as Signature
+from meshd.model.formatting import NAMED_MAX as NAMED_MAX
 from meshd.model.formatting import text_first as text_first
 from meshd.model.formatting import text_id as text_id
 from meshd.model.formatting import text_ip as text_ip

@@ -6,6 +6,8 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
+NAMED_MAX = 5  # the most items that a message lists
+
 
 def text_id(value: bytes) -> str:
     """Format an id for users and JSON, as lower-case hex."""
@@ -24,7 +26,9 @@ def text_ip(packed: bytes) -> str:
     return str(ipaddress.ip_address(packed))
 
 
-def text_first(found: Sequence[T], most: int, show: Callable[[T], str] = str) -> str:
+def text_first(
+    found: Sequence[T], most: int = NAMED_MAX, show: Callable[[T], str] = str, separator: str = ", "
+) -> str:
     """Format the first ``most`` values as a list, followed by the number of values that were left out."""
     more = len(found) - most
-    return ", ".join(map(show, found[:most])) + (f" and {more} more" if more > 0 else "")
+    return separator.join(map(show, found[:most])) + (f" and {more} more" if more > 0 else "")

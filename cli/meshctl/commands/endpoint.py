@@ -18,7 +18,6 @@ from meshctl.table import abbreviate_names, format_value, key_value_lines
 
 RUNTIME_ID = 12  # container ids are shortened to this length, as runtimes do
 SHORT_ID = 8  # errors shorten endpoint ids to this length; `endpoint inspect` accepts such a prefix
-SHOWN = 5  # maximum number of endpoints listed in an error
 WAIT_S = 60.0
 # How long a drain waits before it first counts connections, so that those still being opened are included.
 FIRST_PAUSE_S = 0.1
@@ -187,10 +186,9 @@ def find_endpoint(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any
         if len(matching) == 1:
             return matching[0]
         if matching:
-            shown = [f"{each['id'][:SHORT_ID]} on {each.get('host', '-')}" for each in matching[:SHOWN]]
-            more = f" and {len(matching) - SHOWN} more" if len(matching) > SHOWN else ""
+            shown = [f"{each['id'][:SHORT_ID]} on {each.get('host', '-')}" for each in matching]
             raise Failed(
-                f"{wanted} matches {len(matching)} endpoints: {', '.join(shown)}{more}",
+                f"{wanted} matches {len(matching)} endpoints: {abbreviate_names(shown)}",
                 "give the id, or a longer prefix of it",
             )
     raise NotFound(f"no such endpoint: {wanted}", "meshctl endpoint ls")

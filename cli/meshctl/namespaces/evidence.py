@@ -22,6 +22,7 @@ from meshctl.namespaces import lookup, probe
 from meshctl.namespaces.resolver import MESHD
 from meshctl.progress import progress
 from meshctl.report import warn
+from meshctl.table import abbreviate_names
 
 SURVEY_MODULE = "meshd.features.diagnose.inside_program"
 SURVEY_S = 30.0
@@ -32,7 +33,6 @@ DEVICES = {
     "mh": "the host's end of a container's veth pair",
 }
 IFLA_MASTER = 10
-NAMED_MAX = 5
 
 
 @contextmanager
@@ -196,9 +196,7 @@ def devices_checked_if_unreachable() -> Iterator[None]:
                     elif not name.startswith("mo") and IFLA_MASTER not in attributes:
                         broken.append(f"{name} ({role}) is not in its bridge")
         if broken:
-            what = (
-                f"{error.what}; meanwhile {', '.join(broken[:NAMED_MAX])}, which meshd repairs when it runs"
-            )
+            what = f"{error.what}; meanwhile {abbreviate_names(broken)}, which meshd repairs when it runs"
             raise Unreachable(what, error.hint) from None
         raise
 

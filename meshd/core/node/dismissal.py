@@ -12,7 +12,6 @@ import math
 from collections.abc import Callable
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.node.authority import MembershipAuthority
 from meshd.core.node.ringkeys import FOUNDING
 from meshd.core.node.survey import ComparedPeers
@@ -126,7 +125,7 @@ class RemovalConfirmation:
         # dropped after STALE_S.
         again = self._sample_members(witnesses, 2)
         silent = [member for member in missing if member.id not in self._answers]
-        names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
+        names = text_first(sorted(member.facts.name for member in silent or missing))
         text = (
             f"{record.body.by} says that this host was forgotten, so this host allocates no addresses; "
             f"it will stop once all other hosts confirm that (waiting for: {names or 'none'})"

@@ -10,7 +10,6 @@ from meshd.system.agent.tables import Tables
 
 CHANGED = AlarmKind("address-changed", check="names")
 SHOWN_MS = 3_600_000  # meshd cannot know when the last client has forgotten an address
-NAMED_MAX = 3
 
 
 class ChangedAddressWatch:
@@ -53,7 +52,7 @@ def _changed_address_alarm(tables: Tables, formers: FormerAddresses, since_ms: i
     if not found:
         return None
     return CHANGED(
-        f"containers could not keep their addresses: {text_first(sorted(found), NAMED_MAX)}",
+        f"containers could not keep their addresses: {text_first(sorted(found))}",
         "restart the clients that remember the old addresses, then wait an hour or run",
         remedy=shell.meshctl("status", "--dismiss"),
     )

@@ -33,7 +33,7 @@ from meshd.features.bridges.bridges import (
     read_nic,
 )
 from meshd.features.endpoints import lan
-from meshd.model import Bridge, BridgePort, text_mac
+from meshd.model import Bridge, BridgePort, text_first, text_mac
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -50,7 +50,6 @@ STOP_S = 5.0
 ALARM = AlarmKind("bridge-revert", check="bridges")
 MISSING_PORT = AlarmKind("bridge-port", check="bridges")  # its subject is the NIC's name
 WAITS = AlarmKind("bridge-unconfirmed", check="bridges")
-REFUSED_NAMED = 3  # kernel errors listed in one alarm
 PORTS_MAX = 64  # the most ports that a bridge's record (model.Bridge) can hold
 
 
@@ -450,7 +449,7 @@ async def roll_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: s
         return
     refused = await _remove_port(cluster, bridge_id, port)
     if refused:
-        reasons = "; ".join(error.what for error in refused[:REFUSED_NAMED])
+        reasons = text_first([error.what for error in refused], separator="; ")
         summary = f"{port.name} left its bridge, but its configuration was not fully restored: {reasons}"
         hint = "add the missing addresses and routes with ip(8); then, to clear this warning"
         cluster.alarms.report(ALARM(summary, hint, remedy="systemctl restart meshd"))

@@ -7,7 +7,7 @@ from itertools import groupby
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan.host.remedies import SuggestedAcceptRule
 from meshd.core.plan.host.traffic import RequiredTraffic
-from meshd.model import Client
+from meshd.model import Client, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.firewall import checker, foreign
 from meshd.system.kernel.host import uplinks
@@ -84,7 +84,6 @@ def _blocked_port_alarms(
         first, *others = blockers
         ports = tuple(blocker.traffic.port for blocker in (first, *others))
         remedy = first.remedy(SuggestedAcceptRule(protocol="udp", ports=ports))
-        summary = f"{remedy.firewall} blocks UDP port {first.traffic.port} of {first.traffic.owner}"
-        if others:
-            summary += f", and {len(others)} more"
+        blocked = [f"{each.traffic.port} of {each.traffic.owner}" for each in (first, *others)]
+        summary = f"{remedy.firewall} blocks UDP port {text_first(blocked, 1)}"
         yield BLOCKED(summary, "to allow that, run", remedy=remedy.command)

@@ -41,7 +41,6 @@ log = structlog.get_logger("meshd.clients")
 
 RETRY_S = 20.0  # the pause after the helper has failed twice to connect a client
 RELEASE_S = 3.0  # how long a removal waits for the helper to free the client's UDP port
-CLIENTS_NAMED = 3
 
 DOWN = AlarmKind("client-down", check="clients")
 RESTORED = AlarmKind("client-restored", check="clients")
@@ -174,7 +173,7 @@ class ClientReconciler:
         if not remedy:  # each attempt builds a namespace, whereas asking for a missing helper is cheap
             self._retry_at = cluster.clock.now() + RETRY_S
         first = self.served[down[0]]
-        names = text_first([table[id_].name for id_ in down], CLIENTS_NAMED)
+        names = text_first([table[id_].name for id_ in down])
         summary = f"client{'s' if down[1:] else ''} {names} cannot connect: {first.problem}"
         cluster.alarms.report(DOWN(summary, "" if remedy else first.hint, remedy=remedy))
 

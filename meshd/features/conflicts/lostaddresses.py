@@ -20,7 +20,6 @@ from meshd.system.agent.cluster import Cluster
 log = structlog.get_logger()
 
 CHANGED = AlarmKind("service-address-changed", check="services")
-NAMED_MAX = 5  # limit on the services, and on the endpoints, that the alarm lists
 # Connected hosts that start a labelled container at once also both create its service, but agree this soon.
 RACE_S = 2.0
 KEPT_MS = 7 * 24 * 3600 * 1000  # the least time for which new endpoints and services avoid a lost address
@@ -110,9 +109,9 @@ class LostServiceAddresses:
             return None
         return CHANGED(
             "a service changed its address, because hosts that could not reach each other both created it: "
-            + text_first(sorted(changes), NAMED_MAX),
+            + text_first(sorted(changes)),
             "the old address no longer answers, so restart the containers that may remember it "
-            f"({text_first(sorted(callers), NAMED_MAX)}); if none of them does",
+            f"({text_first(sorted(callers))}); if none of them does",
             remedy=shell.meshctl("status", "--dismiss"),
         )
 

@@ -31,7 +31,6 @@ CONFIRM = Query("encryption-confirm", NetworkId, bool, timeout_s=20.0)
 PROBE_ROUNDS = 40
 ROUND_S = 0.2  # all rounds together outlast the five seconds after which WireGuard repeats a handshake
 POLL_S = 0.02
-PROBLEMS_NAMED = 3
 
 
 class EncryptionRollout:
@@ -136,9 +135,7 @@ class EncryptionRollout:
 
     def _refuse(self, id_: NetworkId, obstacles: Sequence[Obstacle]) -> None:
         if obstacles:
-            why = "; ".join(each.what for each in obstacles[:PROBLEMS_NAMED])
-            if (more := len(obstacles) - PROBLEMS_NAMED) > 0:
-                why += f"; and {more} more"
+            why = text_first([each.what for each in obstacles], separator="; ")
             what = f"network {self._network(id_).name} cannot be encrypted: {why}"
             raise Unavailable(what, obstacles[0].hint, unchanged=True)
 
@@ -151,7 +148,7 @@ class EncryptionRollout:
         if failed := sorted(errors[host] for host in self._users(id_) & errors.keys()):
             error = Unavailable(
                 f"network {network.name} is now encrypted, but not all of its hosts have confirmed that, and "
-                f"they may still send clear text: {text_first(failed, PROBLEMS_NAMED)}",
+                f"they may still send clear text: {text_first(failed)}",
                 f"fix that, then repeat: {encrypted.update_command(network)}",
             )
             error.partial = True

@@ -18,7 +18,6 @@ ADOPTING = AlarmKind("adopting", check="state", stops_allocation=True)
 ADOPTED = AlarmKind("adopted", check="state")
 KEPT = AlarmKind("unknown-networks", check="state")
 CUT_OFF = AlarmKind("cut-off", check="state")
-NAMED_MAX = 4
 
 
 def raise_adopting_alarm(alarms: ActiveAlarms) -> None:
@@ -39,7 +38,7 @@ def update_lost_record_alarms(cluster: Cluster, adoption: AdoptionState) -> None
     cluster.alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
     kept = KEPT(
         "containers run on networks or subnets that no host has a record of "
-        f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
+        f"({text_first(sorted(cluster.kept), show=text_id)}); their traffic is not interrupted",
         "start a host that knows these networks, or stop the containers and then recreate the networks; "
         "to restore their policy and services too, apply an earlier meshctl export",
     )
@@ -50,8 +49,7 @@ def _describe_unnamed_objects(adoption: AdoptionState, records: Mapping[bytes, N
     """List the first few adopted networks or endpoints whose original name is still lost, or return ""."""
     adopted = (id_ for id_ in adoption.written if id_ in records)
     return text_first(
-        [records[id_].name for id_ in adopted if records[id_].name == recovered.placeholder_name(id_)],
-        NAMED_MAX,
+        [records[id_].name for id_ in adopted if records[id_].name == recovered.placeholder_name(id_)]
     )
 
 
@@ -65,7 +63,7 @@ def report_deleted_devices(alarms: ActiveAlarms, adoption: AdoptionState, device
     devices = [each for each in devices if each not in adoption.devices]
     if not devices:
         return
-    named = text_first(devices, NAMED_MAX)
+    named = text_first(devices)
     log.warning("deleted container devices that have no record", devices=named)
     if adoption.lost_state:
         alarms.report(

@@ -13,13 +13,12 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.features.endpoints import lan
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach_vanished_endpoints
-from meshd.model import EndpointId
+from meshd.model import EndpointId, text_first
 from meshd.system.agent.eventlog import endpoint_event_fields
 from meshd.system.agent.tables import Tables
 
 log = structlog.get_logger("meshd.orphans")
 PARENT_GONE = AlarmKind("parent-gone", check="networks")
-NAMED_MAX = 5  # endpoints listed in one line of `status`
 
 
 class OrphanedEndpointReporter:
@@ -53,8 +52,7 @@ class OrphanedEndpointReporter:
 
 def _summarize_orphans(tables: Tables, lost: Mapping[EndpointId, str]) -> str:
     lines = [f"{tables.endpoints[id_].name}: {reason}" for id_, reason in lost.items()]
-    more = [f"and {len(lines) - NAMED_MAX} more endpoints"] if len(lines) > NAMED_MAX else []
-    return "; ".join([*lines[:NAMED_MAX], *more])
+    return text_first(lines, separator="; ")
 
 
 def is_namespace_path_gone(path: str) -> bool:

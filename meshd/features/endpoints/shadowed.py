@@ -8,7 +8,6 @@ import ipaddress
 from collections.abc import Iterator
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan.publish import PublishedPortRange
 from meshd.features.endpoints.publish import PROTOCOL_NAMES
 from meshd.model import text_first, text_ip
@@ -29,8 +28,7 @@ async def shadowed_sockets_alarm(cluster: Cluster) -> Alarm | None:
     if not told:
         return None
     return SHADOWED(
-        "published ports take the traffic of other programs' sockets on this host: "
-        f"{text_first(told, PEERS_NAMED_MAX)}",
+        f"published ports take the traffic of other programs' sockets on this host: {text_first(told)}",
         "move that service to another port (find it with ss -lntup), "
         "or reattach the endpoint without that --publish",
     )

@@ -9,7 +9,6 @@ from typing import Generic, TypeVar
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.state.internet import is_public
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import Member
@@ -134,7 +133,7 @@ class NatDetector:
         if not moved:
             return None
         return TRANSLATED(
-            f"NAT changes addresses: {text_first(sorted(moved), PEERS_NAMED_MAX)}",
+            f"NAT changes addresses: {text_first(sorted(moved))}",
             "on each of those hosts, set [gossip] advertise to the address at which this host can reach "
             "it, then",
             remedy="meshctl reload",
@@ -168,7 +167,7 @@ class DuplicateAddressDetector:
         if not found:
             return None
         return SHARED(
-            f"several hosts have the same address: {text_first(sorted(found), PEERS_NAMED_MAX)}; "
+            f"several hosts have the same address: {text_first(sorted(found))}; "
             "traffic to that address may reach any of them",
             f"give each host its own address; if a host is permanently off: {shell.forget_host_command()}",
         )
@@ -193,7 +192,7 @@ def _heard_since(member: Member, since: float | None) -> bool:
 
 def _format_members(members: Iterable[Member]) -> str:
     names = sorted(f"{m.facts.name} ({text_id(m.id)[:8]} at {text_ip(m.facts.address)})" for m in members)
-    return text_first(names, PEERS_NAMED_MAX)
+    return text_first(names)
 
 
 class AddressChecks:

@@ -12,7 +12,6 @@ import msgspec
 
 from meshd import seed, shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.state.internet import is_public
 from meshd.core.state.networks.retired import all_subnets
 from meshd.core.wire import keys
@@ -144,7 +143,7 @@ def _no_answer_alarm(cluster: Cluster) -> Alarm | None:
 
 def _silent_seeds_alarm(own: Address, seeds: list[Address]) -> Alarm:
     """Return the alarm of a new host that no seed has answered. `meshctl join` gives the same advice."""
-    summary = f"this host was never admitted: no seed has answered ({', '.join(map(str, seeds[:3]))})"
+    summary = f"this host was never admitted: no seed has answered ({text_first(seeds)})"
     outdated = "if meshd runs there and UDP and TCP are open both ways, this host's token is outdated"
     is_near = any(each.packed[:2] == own.packed[:2] for each in seeds)  # probably the same private network
     if is_near or any(is_public(each.packed) or ip_address(each.host).is_loopback for each in seeds):
@@ -180,7 +179,7 @@ def _check_withdrawn_networks(cluster: Cluster) -> None:
     if not endpoints:
         cluster.alarms.clear(STRANDED)
         return
-    names = text_first([cluster.endpoints[id_].name for _, id_ in endpoints], PEERS_NAMED_MAX)
+    names = text_first([cluster.endpoints[id_].name for _, id_ in endpoints])
     network, first = map(text_id, endpoints[0])
     cluster.alarms.report(
         STRANDED(
@@ -205,7 +204,7 @@ def _check_withdrawn_subnets(cluster: Cluster) -> None:
     _, action = how_to_move(first, cluster.network_name(first.network), host_access=host_access)
     cluster.alarms.report(
         STRANDED(
-            f"{text_first([each.name for each in lost], PEERS_NAMED_MAX)}: the subnet was withdrawn, because "
+            f"{text_first([each.name for each in lost])}: the subnet was withdrawn, because "
             "the host that added it was expelled or is not admitted",
             f"give each endpoint a new address, starting with {first.name}: {action}",
             subject="subnet",

@@ -35,7 +35,6 @@ OFFLOAD_PERIOD_S = 5.0  # interval between tests; each sends 2 packets to one ho
 # Checksums count as wrong once this many test packets are lost while packets without offload arrive.
 OFFLOAD_TRIES = 3
 OFFLOAD_ANSWER_S = 0.5  # how long to wait for "port unreachable", which takes one round trip
-OFFLOAD_HOSTS_NAMED = 4  # hosts listed in one line of `status`
 
 Outcome = Literal["right", "wrong", "untested"]
 ALARM = AlarmKind("checksum-offload", check="checksums")
@@ -93,11 +92,7 @@ class ChecksumOffloadTester:
         if not self._found:
             return "this host and another live host have no addresses of their own on one overlay"
         words = {"wrong": "wrong at", "right": "right at", "untested": "no answer from"}
-        return "; ".join(
-            f"{words[each]} {text_first(hosts, OFFLOAD_HOSTS_NAMED)}"
-            for each, hosts in tried.items()
-            if hosts
-        )
+        return "; ".join(f"{words[each]} {text_first(hosts)}" for each, hosts in tried.items() if hosts)
 
     def _hosts(self, outcome: str, name: Callable[[HostId], str]) -> list[str]:
         """Name the hosts whose test had this outcome, with "(IPv4)" or "(IPv6)" if the two tests differed."""
@@ -189,7 +184,7 @@ def checksum_alarm(devices: Sequence[Device], wrong: Sequence[str]) -> Alarm:
     hint = (
         "" if off else "no NIC on this host has checksum offload enabled: check the devices between the hosts"
     )
-    where = text_first(wrong, OFFLOAD_HOSTS_NAMED)
+    where = text_first(wrong)
     return ALARM(
         f"overlay packets sent through {by or 'this host'} arrive at {where} with wrong checksums: "
         "TCP and UDP traffic is dropped",

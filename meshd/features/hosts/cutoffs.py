@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 
-from meshd.config import PEERS_NAMED_MAX, Settings, is_interface_name
+from meshd.config import Settings, is_interface_name
 from meshd.core.state.internet import is_public
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import Member
@@ -105,4 +105,4 @@ def _describe_shared_overlays(cluster: Cluster, peers: Iterable[Member], *, only
 
 
 def _format_network_names(names: list[str]) -> str:
-    return f"{'networks' if names[1:] else 'network'} {text_first(names, PEERS_NAMED_MAX)}"
+    return f"{'networks' if names[1:] else 'network'} {text_first(names)}"

@@ -11,7 +11,6 @@ from contextlib import suppress
 import trio
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.node.routes import CAPABILITY
 from meshd.core.state import capabilities
 from meshd.core.swim.members import Member, State, is_valid_claim
@@ -95,7 +94,7 @@ async def _query_observed_address(
 
 
 def _upgrade_needed_alarm(own: bytes, seen: bytes, old: Sequence[Member]) -> Alarm:
-    names = text_first(old, PEERS_NAMED_MAX, capabilities.describe_member)
+    names = text_first(old, show=capabilities.describe_member)
     hint = "upgrade meshd there, and this host joins by itself"
     if any(member.state is State.FAILED for member in old):
         hint += "; on a member, `meshctl forget HOST` removes a host that will not return"

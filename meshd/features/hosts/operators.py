@@ -9,7 +9,6 @@ from typing import Annotated
 import msgspec
 
 from meshd.alarms import AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.node import expulsion
 from meshd.core.wire.hostkeys import verify_signature
 from meshd.errors import BadRequest, Conflict
@@ -144,11 +143,11 @@ def update_key_mismatch_alarm(cluster: Cluster) -> None:
     if len(others) + bool(cluster.operator) < 2:
         cluster.alarms.clear(DISAGREE)
         return
-    theirs = [f"{key.hex()} on {text_first(sorted(others[key]), PEERS_NAMED_MAX)}" for key in sorted(others)]
+    theirs = [f"{key.hex()} on {text_first(sorted(others[key]))}" for key in sorted(others)]
     cluster.alarms.report(
         DISAGREE(
             "hosts trust different operator keys, so `expel` is refused: "
-            f"{cluster.operator.hex() or 'none'} here, {text_first(theirs, PEERS_NAMED_MAX)}",
+            f"{cluster.operator.hex() or 'none'} here, {text_first(theirs)}",
             "on each host whose key does not belong to your code",
             remedy="meshctl key trust KEY",
         )

@@ -7,7 +7,7 @@ import trio
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX, SOLITUDE_TOLD_S
+from meshd.config import SOLITUDE_TOLD_S
 from meshd.core.swim.members import PARTICIPATES, Member, State
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -37,8 +37,7 @@ def duplicate_names_alarm(members: Iterable[Member]) -> Alarm | None:
     if not shared:
         return None
     return NAMESAKES(
-        f"several hosts have the same name: {text_first(shared, PEERS_NAMED_MAX)}; "
-        "only their ids distinguish them",
+        f"several hosts have the same name: {text_first(shared)}; only their ids distinguish them",
         "give each host a unique hostname or [host] name, then run there",
         remedy="systemctl restart meshd",
     )
@@ -69,7 +68,7 @@ def update_tcp_failure_alarm(cluster: Cluster, retried: set[HostId]) -> None:
         cluster.alarms.clear(NO_TCP)
         return
     summary = (
-        f"TCP connections to {text_first(names, PEERS_NAMED_MAX)} fail, although gossip over UDP works: "
+        f"TCP connections to {text_first(names)} fail, although gossip over UDP works: "
         "large updates and queries do not get through"
     )
     cluster.alarms.report(NO_TCP(summary, "to find the cause, run", remedy=shell.meshctl("ping", names[0])))
@@ -121,7 +120,7 @@ class NoPeersWatch:
             self._since = now
         if now - self._since < SOLITUDE_TOLD_S:
             return None
-        names = text_first(sorted(cluster.host_name(member.id) for member in others), PEERS_NAMED_MAX)
+        names = text_first(sorted(cluster.host_name(member.id) for member in others))
         forget = (
             shell.forget_host_command(others[0].facts.name)
             if len(others) == 1

@@ -14,13 +14,12 @@ import structlog
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names
 from meshd.core.plan.changes.kinds import LINK
 from meshd.core.swim.members import PARTICIPATES, Member, State
 from meshd.features.hosts import forget
 from meshd.features.hosts.address_checks import HEARD_S, SHARED
-from meshd.model import Address, text_first, text_id
+from meshd.model import NAMED_MAX, Address, text_first, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -102,7 +101,7 @@ def replaced_hosts_alarm(cluster: Cluster) -> Alarm | None:
     if not found:
         return None
     return REPLACED(
-        text_first(sorted(found), PEERS_NAMED_MAX, found.__getitem__),
+        text_first(sorted(found), show=found.__getitem__),
         "if no copy of its disk runs elsewhere",
-        remedy="; ".join(map(shell.forget_host_command, sorted(found)[:PEERS_NAMED_MAX])),
+        remedy="; ".join(map(shell.forget_host_command, sorted(found)[:NAMED_MAX])),
     )

@@ -20,8 +20,6 @@ from meshd.system.storage.bootcopy import RunDirStateCopy
 
 log = structlog.get_logger()
 
-NAMED_MAX = 5
-
 
 class RotateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """POST /v1/keys/rotate. With ``leave_out``, rotate even if some hosts cannot take a new key."""
@@ -144,8 +142,7 @@ def check_members_can_rotate(cluster: Cluster, without: Collection[HostId] = ())
     )
     if keyless:
         raise Conflict(
-            f"{text_first(keyless, NAMED_MAX)} ran a version that cannot receive a new key, "
-            "and would be left out",
+            f"{text_first(keyless)} ran a version that cannot receive a new key, and would be left out",
             "upgrade meshd there, or continue without those hosts: --leave-out",
             unchanged=True,
         )
@@ -154,7 +151,7 @@ def check_members_can_rotate(cluster: Cluster, without: Collection[HostId] = ())
         distrusting := sorted(map(cluster.host_name, _hosts_with_other_operator(cluster) - {*without}))
     ):
         raise Conflict(
-            f"{text_first(distrusting, NAMED_MAX)}: a different operator key is trusted there, "
+            f"{text_first(distrusting)}: a different operator key is trusted there, "
             "so a new ring key would be rejected",
             f"on each of those hosts: meshctl key trust {cluster.operator.hex()}; or continue without them: "
             "--leave-out",

@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import GOSSIP_PORT, PEERS_NAMED_MAX, SOLITUDE_TOLD_S
+from meshd.config import GOSSIP_PORT, SOLITUDE_TOLD_S
 from meshd.errors import ConfigError
 from meshd.features.hosts.joincheck import NAT_REFUSED
 from meshd.model import Address, text_first
@@ -158,7 +158,7 @@ class Seeds:
         if not missing:
             return None
         return ALARM(
-            f"cannot resolve the names of these seeds: {text_first(missing, PEERS_NAMED_MAX)}",
+            f"cannot resolve the names of these seeds: {text_first(missing)}",
             "correct the name or the resolver (test with getent ahosts NAME), "
             "or put an IP address in [gossip] seeds, then",
             remedy="meshctl reload",
@@ -180,7 +180,7 @@ class Seeds:
             self._alone_since = cluster.clock.now()
         silent = self._alone_since is not None and cluster.clock.now() - self._alone_since >= SOLITUDE_TOLD_S
         unanswered = UNANSWERED(
-            f"none of the seeds answers: {text_first(away, PEERS_NAMED_MAX)}",
+            f"none of the seeds answers: {text_first(away)}",
             "check that meshd is running there with the same key as this host, "
             "and that UDP and TCP to it are open; or put a running host in [gossip] seeds, then",
             remedy="meshctl reload",

@@ -80,7 +80,7 @@ class UnusableBlockWatch:
         name = cluster.host_name(owner)
         if owner not in cluster.forgotten:
             others = sorted(map(cluster.host_name, left_owners - {owner}))
-            also = f" (likewise: {text_first(others, peer_waits.HOSTS_NAMED)})" if others else ""
+            also = f" (likewise: {text_first(others)})" if others else ""
             return peer_waits.TAKEOVER_WAITS(
                 f"{name} has left the cluster, but still owns addresses that no other host can use{also}",
                 "if it is permanently off",

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names
 from meshd.core.plan.objects import ContainerInterface
 from meshd.core.state.attachments import is_guest
@@ -115,7 +114,7 @@ class LocalChecks:
                 self._suspects.append(id_)
         lasting = sorted(self._faults.values())
         hint = "restart the container, or run meshctl trace to it for the command that repairs it"
-        alarm = BROKEN_ENDPOINT(text_first(lasting, PEERS_NAMED_MAX), hint) if lasting else None
+        alarm = BROKEN_ENDPOINT(text_first(lasting), hint) if lasting else None
         cluster.alarms.update(BROKEN_ENDPOINT, alarm)
 
     def _next_endpoints_to_inspect(self) -> list[EndpointId]:

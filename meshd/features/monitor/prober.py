@@ -17,7 +17,6 @@ import trio
 
 from meshd import messages, shell
 from meshd.alarms import AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names, tunnel
 from meshd.core.plan.reserved_numbers import VXLAN_SOURCE_PORTS
 from meshd.core.plan.service_devices import ServiceIndex
@@ -310,7 +309,7 @@ class DataPathProber:
             return
         others = sorted(map(cluster.host_name, cut))
         summary = (
-            f"{cluster.host_name(cluster.me)} reaches {text_first(others, PEERS_NAMED_MAX)} only through "
+            f"{cluster.host_name(cluster.me)} reaches {text_first(others)} only through "
             "other hosts, which relay no container traffic"
         )
         kind = msgspec.structs.replace(CUT_LINK, fatal=any(each.host in cut for each in self._networks))
@@ -329,7 +328,7 @@ class DataPathProber:
                     cluster.alarms.clear(BROKEN_PATH, subject)
                     continue
                 others = sorted(map(cluster.host_name, found))
-                ends = cluster.host_name(cluster.me), text_first(others, PEERS_NAMED_MAX)
+                ends = cluster.host_name(cluster.me), text_first(others)
                 source, target = ends if way == "to" else ends[::-1]
                 summary = (
                     f"no container traffic passes from {source} to {target} "

@@ -8,7 +8,6 @@ from meshd.core.state.networks.conflicts import NetworkConflict, find_conflicts,
 from meshd.model import Network, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 
-RIVALS_NAMED_MAX = 4  # conflicting pairs of networks listed in one line of `status`
 RIVALS = AlarmKind("rival-networks", check="networks", conflict=True)
 LAN_RIVALS = AlarmKind("rival-lan-networks", check="networks", conflict=True)
 
@@ -42,5 +41,5 @@ class ConflictWatch:
     def _describe(self, found: Sequence[NetworkConflict]) -> str:
         shown = self._cluster.networks.display_name
         return text_first(
-            found, RIVALS_NAMED_MAX, lambda each: f"{shown(each.one)} and {shown(each.other)} ({each.shared})"
+            found, show=lambda each: f"{shown(each.one)} and {shown(each.other)} ({each.shared})"
         )

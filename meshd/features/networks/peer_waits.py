@@ -25,7 +25,6 @@ TAKEOVER_WAITS = AlarmKind("takeover-waits")
 # host that asked for addresses gets the refusal before its request times out.
 WAIT_S = 1.0
 STEP_S = 0.05
-HOSTS_NAMED = 3  # hosts listed in one message
 
 
 async def members_blocking_takeover(cluster: Cluster) -> list[Member]:
@@ -72,7 +71,7 @@ def takeover_alarm(cluster: Cluster, what: str, grant: GrantId) -> Alarm:
     """Explain what the takeover of a forgotten host's ``grant`` waits for. ``what`` begins the message."""
     if hosts := failed_member_names(cluster):
         return TAKEOVER_WAITS(
-            f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",
+            f"{what}; the takeover of its addresses waits for {text_first(hosts)}",
             f"start {hosts[0]}; if it is permanently off",
             remedy=shell.forget_host_command(hosts[0]),
         )

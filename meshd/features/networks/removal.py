@@ -27,11 +27,9 @@ from meshd.core.state.networks.request import BUILTIN_NAMES
 from meshd.core.state.networks.retired import all_subnets
 from meshd.errors import BadRequest, InUse
 from meshd.features.networks import networks
-from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, Version
+from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, Version, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-
-HOSTS_NAMED = 5  # hosts listed in one error message
 
 
 async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId = b"") -> Item:
@@ -50,7 +48,7 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
         if users:
             by_host = Counter(cluster.endpoints[id_].host for id_ in users)
             total = len(users)
-            told = ", ".join(_describe_hosts_using(cluster, by_host))
+            told = _describe_hosts_using(cluster, by_host)
             what = f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}"
             hint = f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them"
             if not cluster.has_containers(item.id):
@@ -78,11 +76,10 @@ def blocking_endpoints(tables: Tables, network: Item, endpoints: Iterable[Endpoi
     return [id_ for id_ in endpoints if kind_of(tables.endpoints[id_]) is not EndpointKind.HOST]
 
 
-def _describe_hosts_using(tables: Tables, using: Counter[HostId]) -> list[str]:
+def _describe_hosts_using(tables: Tables, using: Counter[HostId]) -> str:
     """Describe the hosts that use a network, those with the most endpoints first."""
     most = sorted((-count, tables.host_name(host)) for host, count in using.items())
-    told = [f"{name} ({-count})" for count, name in most[:HOSTS_NAMED]]
-    return told + ([f"{len(most) - HOSTS_NAMED} more hosts"] if len(most) > HOSTS_NAMED else [])
+    return text_first([f"{name} ({-count})" for count, name in most])
 
 
 def _removal_tombstone(tables: Tables, item: Item) -> Item:

@@ -7,12 +7,11 @@ as a relay.
 from collections.abc import Collection
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import tunnel
 from meshd.core.swim.members import State
 from meshd.features.hosts.peers import hosts_accepting_tcp
 from meshd.features.relays.reachability import NO_PATH
-from meshd.model import Address, HostId
+from meshd.model import NAMED_MAX, Address, HostId
 from meshd.system.agent.cluster import Cluster
 
 TUNNEL_BLOCKED = AlarmKind("tunnel-blocked", check="paths")
@@ -39,7 +38,7 @@ class BlockedPortCheck:
     async def _probe_tunnel(self) -> None:
         cluster = self._cluster
         servers = sorted(filter(self._is_reached_through_nat, cluster.node.routes.topology.keepalive))[
-            :PEERS_NAMED_MAX
+            :NAMED_MAX
         ]
         addresses = {
             peer: Address.unpack(tunnel.address(cluster.mark, peer), cluster.members[peer].facts.port)

@@ -9,7 +9,6 @@ import structlog
 
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
-from meshd.config import PEERS_NAMED_MAX
 from meshd.core.node import RouteChanged
 from meshd.core.node.routes import CAPABILITY
 from meshd.core.plan.service_devices import ServiceIndex
@@ -185,4 +184,4 @@ def _is_plain_overlay(network: Network) -> bool:
 
 
 def _format_host_names(tables: Tables, hosts: Collection[HostId]) -> str:
-    return text_first(sorted(map(tables.host_name, hosts)), PEERS_NAMED_MAX)
+    return text_first(sorted(map(tables.host_name, hosts)))

@@ -15,7 +15,7 @@ from meshd.features.base import Feature
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import find_endpoint_by_hex_id
 from meshd.features.networks import networks
-from meshd.features.networks.retire import NAMED_MAX, UNROUTED
+from meshd.features.networks.retire import UNROUTED
 from meshd.features.reroute.outdated import RouteChanges, recorded_routes, route_changes
 from meshd.model import EndpointId, Kind, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
@@ -117,9 +117,7 @@ class RerouteFeature(Feature):
         network = min(cluster.endpoints[id_].network for id_ in moving)
         names = sorted(outdated[id_].name for id_ in moving if cluster.endpoints[id_].network == network)
         shown = cluster.network_name(network)
-        what = (
-            f"network {shown} has moved, but containers have outdated routes: {text_first(names, NAMED_MAX)}"
-        )
+        what = f"network {shown} has moved, but containers have outdated routes: {text_first(names)}"
         cluster.alarms.report(OUTDATED(what, remedy=shell.meshctl("network", "reroute", shown)))
 
     async def _unrouted(self, request: tuple[NetworkId, list[str]]) -> list[str]:

@@ -18,7 +18,6 @@ from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, NotFound, OldVersion
 from meshd.features.addresses import obtain, space
 from meshd.features.networks import encryption, networks, peer_waits
-from meshd.features.networks.retire import NAMED_MAX
 from meshd.features.services import lancheck
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import records, spec
@@ -189,7 +188,7 @@ async def move(ctx: ServiceContext, name: str) -> ServiceWriteResult:
     warnings = []
     if early := sorted(each.name for each in endpoints if each.ips and not layout.is_retired(each.ips[0])):
         warnings.append(
-            f"these endpoints have moved before the service: {text_first(early, NAMED_MAX)}; restart any "
+            f"these endpoints have moved before the service: {text_first(early)}; restart any "
             f"that have looked up {before.name} only once, because its old address ends with the old subnet"
         )
     return ServiceWriteResult(id_, True, warnings + await ctx.data_plane.settled())

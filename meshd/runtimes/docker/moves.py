@@ -15,7 +15,6 @@ from meshd.errors import BadRequest
 from meshd.features.addresses import former
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.networks.obstacles import Obstacle
-from meshd.features.networks.retire import NAMED_MAX
 from meshd.model import DockerNetwork, Item, NetworkId, text_first
 from meshd.runtimes.docker import binding
 from meshd.system.agent.tables import Tables
@@ -62,7 +61,7 @@ async def list_obstacles(tables: Tables, request: tuple[NetworkId, list[str]]) -
             )
             found.append(Obstacle(why, hint, blocks=True))
     if names := sorted(_containers_fixed_outside(tables, network, cidrs)):
-        what = f"a restart does not move the containers with a fixed address: {text_first(names, NAMED_MAX)}"
+        what = f"a restart does not move the containers with a fixed address: {text_first(names)}"
         found.append(Obstacle(what, "give each a new one (see docs/runtimes/docker.md)", blocks=False))
     return found
 

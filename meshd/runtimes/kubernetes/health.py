@@ -23,7 +23,6 @@ STALE = AlarmKind("networkpolicy-stale", check=CHECK)
 FAULTY = AlarmKind("networkpolicy-faulty", check=CHECK)
 
 GRACE_S = 5.0  # a watcher that restarts within this time raises no alarm
-NAMED_MAX = 5
 
 
 class NetworkPolicyShape(msgspec.Struct, frozen=True):
@@ -130,12 +129,10 @@ def _rule_fault_alarms(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alar
         )
     if odd := [f"{key} {each.problem}" for key, each in sorted(pods.rules.policies.items()) if each.problem]:
         hint = "correct or simplify the policy; if it uses a newer Kubernetes feature, upgrade meshd"
-        yield FAULTY(f"NetworkPolicy {text_first(odd, NAMED_MAX)}", hint, subject="policies")
+        yield FAULTY(f"NetworkPolicy {text_first(odd)}", hint, subject="policies")
     running = {each.pod: pods.entry(each) for each in pods.interfaces.values() if each.ips}
     if unknown := sorted(key for key, entry in running.items() if entry is None):
-        summary = (
-            f"the API server does not know these pods, so they are cut off: {text_first(unknown, NAMED_MAX)}"
-        )
+        summary = f"the API server does not know these pods, so they are cut off: {text_first(unknown)}"
         yield FAULTY(summary, "stop their containers, if kubelet does not", subject="unknown")
     nameless = sorted(
         endpoint.name
@@ -146,13 +143,13 @@ def _rule_fault_alarms(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alar
     if nameless:
         summary = (
             "no NetworkPolicy applies to these endpoints, because meshd does not know which pods they are: "
-            f"{text_first(nameless, NAMED_MAX)}"
+            f"{text_first(nameless)}"
         )
         yield FAULTY(
             summary, "delete the pods with their addresses, so that they are recreated", subject="nameless"
         )
     incomplete = [
-        f"{key} ({text_first(omitted, NAMED_MAX)})"
+        f"{key} ({text_first(omitted)})"
         for key, entry in sorted(running.items())
         for id_ in pods.local_endpoints(key)[:1]
         if entry and id_ in cluster.endpoints and id_ in cluster.attachments
@@ -165,7 +162,7 @@ def _rule_fault_alarms(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alar
     if incomplete:
         summary = (
             "NetworkPolicy is enforced, but meshd's own selectors and services miss some labels of "
-            f"{text_first(incomplete, NAMED_MAX)}"
+            f"{text_first(incomplete)}"
         )
         hint = (
             f"remove labels from the pods: an endpoint holds {limits.LABELS_MAX}, "

@@ -30,6 +30,7 @@ from meshd.model import (
     Network,
     NetworkId,
     Removed,
+    text_first,
     text_id,
     text_ip,
 )
@@ -88,10 +89,10 @@ class ClusterEventReporter:
             alarms.clear(FIGHT)
             self._publish("kernel-fight-over")
             return
-        shown = [kinds.format_object_name(each, self._table) for each in sorted(objects)[:REPAIRS_NAMED_MAX]]
-        more = len(objects) - len(shown)
-        rest = f" and {more} more" if more else ""
-        summary = f"another program keeps changing meshd's kernel configuration: {'; '.join(shown)}{rest}"
+        named = [kinds.format_object_name(each, self._table) for each in sorted(objects)]
+        shown = named[:REPAIRS_NAMED_MAX]
+        listed = text_first(named, REPAIRS_NAMED_MAX, separator="; ")
+        summary = f"another program keeps changing meshd's kernel configuration: {listed}"
         hint = "stop that program or make it ignore these objects; then, to repair them at once"
         alarms.report(FIGHT(summary, hint, remedy="systemctl restart meshd"), event=False)
         log.warning("kernel fight", objects=shown, count=len(objects))

@@ -29,8 +29,6 @@ from meshd.model import (
 
 SHORT_ID = 8  # hex digits of an id shown in listings
 
-HOSTS_NAMED = 5
-
 
 class Tables(ABC):
     """The records, and the lookup tables that are derived from them (livetables.py).
@@ -106,7 +104,7 @@ class Tables(ABC):
 
     def host_names(self, hosts: Iterable[HostId]) -> str:
         """Name the first few of ``hosts`` and count the rest, for a message."""
-        return text_first(sorted(map(self.host_name, hosts)), HOSTS_NAMED)
+        return text_first(sorted(map(self.host_name, hosts)))
 
     def has_containers(self, network: NetworkId, host: HostId | None = None) -> bool:
         """Return whether a network has endpoints, on one host or on any. --host-access does not count."""

@@ -12,7 +12,7 @@ from meshd.core.state.capabilities import FIRST_SAFE_VERSION, describe_member, i
 from meshd.core.swim.members import Member, State
 from meshd.errors import OldVersion
 from meshd.model import text_first
-from meshd.system.agent.tables import HOSTS_NAMED, Tables
+from meshd.system.agent.tables import Tables
 
 OLD_VERSION = AlarmKind("old-version", check="versions")
 
@@ -46,7 +46,7 @@ def unsafe_members_alarm(tables: Tables) -> Alarm | None:
 
 
 def _describe_old_members(members: Sequence[Member]) -> str:
-    names = text_first(members, HOSTS_NAMED, describe_member)
+    names = text_first(members, show=describe_member)
     verb = "runs" if len(members) == 1 else "run"
     return f"{names} {verb} a version of meshd before {FIRST_SAFE_VERSION}"
 

@@ -137,13 +137,13 @@ def test_a_card_that_keeps_an_address_is_no_port(here, host, number):
 
 @pytest.mark.parametrize("number", [errno.ENOMEM, errno.EEXIST])
 def test_what_cannot_be_put_back_is_named(here, host, number):
-    here.ip(held(*(f"10.1.0.{n}" for n in range(1, 6))))
+    here.ip(held(*(f"10.1.0.{n}" for n in range(1, 7))))
     here.link.refuse(NEWLINK, errno.EPERM, times=1)
     here.link.refuse(NEWADDR, number)
-    four = ", ".join(f"address 10.1.0.{n}/32" for n in range(1, 5))
+    five = ", ".join(f"address 10.1.0.{n}/32" for n in range(1, 6))
     assert refusal(host.join, MOVE) == (
         errno.EPERM,
-        f"eth0 could not become a port (MAC of br0: no), and is now missing {four} and 1 more",
+        f"eth0 could not become a port (MAC of br0: no), and is now missing {five} and 1 more",
     )
 
 

@@ -13,6 +13,7 @@ import msgspec
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan.host.transit import FOR_MESHD
+from meshd.model import text_first
 
 NOT_FORWARDING = AlarmKind("not-forwarding")
 IGNORES_ADVERTISEMENTS = AlarmKind("router-advertisements")
@@ -64,9 +65,8 @@ def forwarding_alarms(
                 for device in seen.devices
                 if family == "IPv6" and forwarding_would_break_ra(device)
             ]
-            more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             summary = (
-                f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} cannot "
+                f"{family} is not forwarded on this host: endpoints of network {text_first(names, 1)} cannot "
                 "reach external hosts"
             )
             alarms.append(NOT_FORWARDING(summary, remedy=shell.quote_command("sysctl", "-w", *first, knob)))

@@ -25,13 +25,11 @@ from meshd.core.state.addresses.singles import SERVICES, pseudo_network_id
 from meshd.core.state.addresses.spans import aligned_blocks, count_in_range
 from meshd.core.state.addresses.usage import IndexUsageTracker, NetworkIndexUsage
 from meshd.errors import AddressInUse, BadRequest, Unavailable
-from meshd.model import EndpointId, HostId
+from meshd.model import EndpointId, HostId, text_first
 
 LOW_WATER = 0.25  # prefetch a block when less than this fraction of the host's own addresses is free
 
 KEPT_SHARE = 0.25  # the most of a network that all hosts together keep for their stopped containers
-
-OWNERS_NAMED = 3  # the most owners that an error message names
 
 
 def short_host_id(host: HostId) -> str:
@@ -247,9 +245,7 @@ def _exhausted_error(
 ) -> Unavailable:
     """Return an error that names the hosts with free addresses, or says that there are none."""
     if others:
-        named = [f"{name_of(other.owner)} has {other.free} free" for other in others[:OWNERS_NAMED]]
-        rest = len(others) - len(named)
-        told = ", ".join(named) + (f", and {rest} more hosts have free addresses" if rest else "")
+        told = text_first([f"{name_of(other.owner)} has {other.free} free" for other in others])
         return Unavailable(
             f"no free address of network {space.name} is reachable: {told}",
             f"remove endpoints on this host, or bring {_restore_host_hint(name_of(others[0].owner))}",

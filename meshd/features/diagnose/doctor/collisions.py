@@ -8,7 +8,7 @@ from meshd import shell
 from meshd.core.plan import inventory, marks
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.errors import KernelError
-from meshd.model import text_ip
+from meshd.model import NAMED_MAX, text_ip
 from meshd.system.agent.hooks import WARN, Finding
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import markrules
@@ -17,7 +17,6 @@ from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rtnetlink import hostroutes, routing, rules
 
 MARKS, TABLES = "packet marks", "routing tables"
-NAMED_MAX = 5  # Calico alone has hundreds of such rules
 
 # In nftables mode, Tailscale had the bytes of its mask swapped until May 2026. It clears the masked
 # bits when it sets this value, so meshd's bit never changes the outcome.

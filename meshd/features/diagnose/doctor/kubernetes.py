@@ -14,7 +14,6 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import OK, WARN, Finding
 from meshd.system.agent.tables import Tables
 
-HOSTS_NAMED = 5
 PLUGIN_DIRS = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
 """Where runtimes look for CNI plugins, the usual folder first. k3s uses its own only with flannel."""
 
@@ -70,7 +69,7 @@ def _check_node_host_access(tables: Tables, network: NetworkId) -> Finding:
     if not missing:
         return Finding("Kubernetes network", OK, f"every live host has an address on {name}")
     detail = (
-        f"no address on {name}, and so no route to pods: {text_first(missing, HOSTS_NAMED)}; "
+        f"no address on {name}, and so no route to pods: {text_first(missing)}; "
         "upgrade meshd there if it predates --kubernetes, otherwise read its log"
     )
     return Finding("Kubernetes network", WARN, detail)

@@ -18,7 +18,6 @@ CHECK = "search domains"
 QUERIES_MAX = 200  # the shortest names are checked first
 PARALLEL_MAX = 8
 WAIT_S = 3.0
-NAMED_MAX = 3
 
 
 async def find_hidden_machines(tables: Tables, resolver: Resolver) -> list[Finding]:
@@ -46,7 +45,7 @@ async def find_hidden_machines(tables: Tables, resolver: Resolver) -> list[Findi
         checked = sum(not each.startswith(unused) for each in outside)
         return [Finding(CHECK, OK, f"no clash in {checked} of {len(names) * len(domains)} names")]
     detail = (
-        f"the cluster name {text_first(clashes, NAMED_MAX, str)}. Rename the container or service, and pass "
+        f"the cluster name {text_first(clashes)}. Rename the container or service, and pass "
         'its old name to the machine with `meshctl dns add NAME ADDRESS`. Or see "Hidden machines" in '
         "docs/internals/dns.md for how callers can reach both"
     )

@@ -20,7 +20,6 @@ from meshd.features.hosts.health import START_DOCKER, docker_outages
 from meshd.model import EndpointId, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 
-NAMED_MAX = 4
 RELEASE_NAME = (
     "If the project no longer has that service, run `docker compose down` on the caller's host and start "
     "the project again"
@@ -142,7 +141,7 @@ async def sources_in_intended_project(
     found = [each for each in found if each.network in networks] or found
     found = [each for each in found if each.is_local] or found
     if len(projects := sorted({each.project for each in found})) > 1:
-        choices = text_first([f"{each}/{name}" if each else "an id" for each in projects], NAMED_MAX, str)
+        choices = text_first([f"{each}/{name}" if each else "an id" for each in projects])
         raise Conflict(f"{name} means containers of several Compose projects", f"give one of: {choices}")
     if not (chosen := [id_ for id_ in sources if live[id_].project == projects[0]]):
         raise not_running_error(cluster, name, stopped[found[0]])

@@ -49,7 +49,6 @@ from meshd.system.agent.events import EventBus
 from meshd.system.agent.tables import Tables
 
 SEARCHED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop; this takes 2 ms
-NAMED_MAX = 4
 
 
 class ResolvedTrace(NamedTuple):
@@ -423,7 +422,7 @@ def require_single_endpoint(tables: Tables, text: str, candidates: Sequence[Endp
             endpoint = tables.endpoints[id_]
             network = tables.networks.display_name(endpoint.network)
             descriptions.append(f"{id_.hex()[:8]} on {network}, {tables.host_name(endpoint.host)}")
-        listed = text_first(descriptions, NAMED_MAX, str)
+        listed = text_first(descriptions)
         raise Conflict(f"{text[:80]} means {len(candidates)} endpoints: {listed}", "give the id")
     return candidates[0]
 

@@ -13,12 +13,11 @@ from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.model import requests, spelling
 from meshd.features.policy.model.decide import decide_flow_verdict
 from meshd.features.policy.model.selectors import INTERNAL_DOMAIN_PREFIX, is_domain_name
-from meshd.model import text_first
+from meshd.model import NAMED_MAX, text_first
 
 INTERNAL_DOMAIN = AlarmKind("policy-internal-domain", check="policy")
 SHOWN_S = 24 * 3600  # how long the alarm outlasts the last packet, so that a nightly job is noticed
 JUDGED_MAX = 200  # only the latest flows are judged, because a port scan can fill the history
-NAMED_MAX = 5
 
 
 def find_alarm(
@@ -38,7 +37,7 @@ def find_alarm(
         return None
     return INTERNAL_DOMAIN(
         "domain: rules open only public addresses, so they do not allow the calls to "
-        + text_first(sorted({*found.values()}), NAMED_MAX),
+        + text_first(sorted({*found.values()})),
         "a domain's owner could point it at any machine on your LAN, so run this only if the domain is yours",
         remedy="; ".join(sorted(found)[:NAMED_MAX]),
     )

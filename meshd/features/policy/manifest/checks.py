@@ -28,7 +28,6 @@ from meshd.features.services.manifest import NetworkServiceChanges
 from meshd.model import text_first
 
 SHOWN = 20  # the most failed tests, and the most warnings for each network, that are listed
-NAMED = 5  # the most selectors that one warning names
 
 
 class CheckResult(NamedTuple):
@@ -69,7 +68,7 @@ def run_policy_tests(
             if len(unused) > SHOWN:
                 warnings.append(f"{len(unused) - SHOWN} more selectors match no endpoint on {name}")
         elif unused:
-            listed = text_first([*map(str, unused)], NAMED)
+            listed = text_first([*map(str, unused)])
             warnings.append(f"network {name} has no endpoints yet, so nothing matches {listed}")
         for rule in (msgspec.structs.replace(each, network=target.id) for each in wanted.rules):
             warnings += spelling.keyword_as_name_warning(

@@ -24,7 +24,6 @@ from meshd.system.agent.cluster import Cluster
 NO_REPLY_ROUTE = AlarmKind("reply-route", check="services")
 RETRY_S = 2.0
 PATIENCE_S = 15.0  # a container that is stopping, or a restart of the helper, raises no alarm
-NAMED_MAX = 5  # limit on the containers that the alarm lists
 
 Install = Callable[[str, list[Way]], Awaitable[str]]
 """Adds source routing to the namespace at a path. Returns an error message, or "" on success."""
@@ -84,7 +83,7 @@ class ReplyRoutes:
                 else:
                     interface.installed, interface.failing_since = ways, math.inf
         alarm = NO_REPLY_ROUTE(
-            f"published services may get no replies from {text_first(sorted(errors), NAMED_MAX)}, "
+            f"published services may get no replies from {text_first(sorted(errors))}, "
             "whose default route may use another network: "
             f"meshd cannot add routing rules there ({min(errors.values(), default='')})",
             "see journalctl -u 'meshd-docker-names*', and run",

@@ -36,7 +36,6 @@ from meshd.features.services.trust import state_is_current
 from meshd.model import Endpoint, Service, text_first, text_id
 
 NOT_APPLIED = AlarmKind("service-label", check="names")
-NAMED_MAX = 3  # limit on the labels or services that the alarm lists
 # The hint of an error from manage.py is meant for `meshctl service`, and may name its flags.
 RETRYING = "remove the cause (meshd keeps trying), or correct the label and recreate the container"
 
@@ -101,7 +100,7 @@ class DeclaredServices:
         if not self._problems:
             return None
         (_, first), *others = sorted(self._problems.values(), key=lambda each: each[0])
-        also = f" (also not applied: the labels of {text_first([name for name, _ in others], NAMED_MAX)})"
+        also = f" (also not applied: the labels of {text_first([name for name, _ in others])})"
         return NOT_APPLIED(first.summary + also * bool(others), first.hint, remedy=first.remedy)
 
     async def _apply_labels_if_allowed(
@@ -130,7 +129,7 @@ class DeclaredServices:
             for each in self._declarations.unlabelled_endpoints(id_)[:1]
         )
         if len(shown) > 1:
-            listed = text_first(shown, NAMED_MAX)
+            listed = text_first(shown)
             return NOT_APPLIED(
                 f"the containers of service {name} disagree on the label {LABEL}: {listed}",
                 "give them the same label, and recreate or remove the outdated containers",

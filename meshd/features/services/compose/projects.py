@@ -20,7 +20,6 @@ from meshd.model import Endpoint, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 
 SHARED_NAME = AlarmKind("compose-projects", check="services")
-NAMED_MAX = 5  # limit on the projects, and on the further names, that the alarm lists
 
 
 class _ServiceNameClaim(NamedTuple):
@@ -86,11 +85,11 @@ class ProjectNameConflicts:
     def _name_conflict_alarm(self) -> Alarm:
         first, *others = sorted(self._shared, key=lambda id_: (id_ not in self._table, self._shared[id_]))
         name, projects = self._shared[first]
-        summary = f"the Compose projects {text_first(projects, NAMED_MAX)} each claim the name {name}"
+        summary = f"the Compose projects {text_first(projects)} each claim the name {name}"
         service = self._table.get(first)
         summary += f", so {'its callers' if service else 'callers outside these projects'} reach any of them"
         if others:
-            summary += f" (also shared: {text_first([self._shared[id_][0] for id_ in others], NAMED_MAX)})"
+            summary += f" (also shared: {text_first([self._shared[id_][0] for id_ in others])})"
         hint = "rename the Compose service in all projects but one, or give each project its own network"
         if service is not None and service.label:
             hint = f"start each project's label {LABEL} with a name of its own"

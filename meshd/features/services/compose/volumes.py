@@ -16,7 +16,6 @@ from meshd.system.agent.cluster import Cluster
 
 SPLIT_DATA = AlarmKind("compose-volumes", check="services")
 PER_HOST = "volumes=per-host"  # the endpoint label that says that each host is meant to have its own data
-NAMED_MAX = 5  # limit on the hosts, and on the further services, that the alarm lists
 
 _NO_DATA = re.compile(r"/(etc|dev|(var/)?(run|tmp)|var/lib/docker)(/|$)|.*/(\.?cache|logs?)(/|$)")
 _DATA = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db))(/[^.]*)?")
@@ -69,11 +68,11 @@ class SplitVolumeWatch:
         containers = self._containers[min(split)].values()
         hosts = sorted(map(self._cluster.host_name, {each.host for each in containers}))
         summary = (
-            f"the Compose service {owner} runs on {text_first(hosts, NAMED_MAX)} with a volume at "
+            f"the Compose service {owner} runs on {text_first(hosts)} with a volume at "
             f"{min(each.volume for each in containers)!r}, so its callers may get different data"
         )
         if others:
-            summary += f" (also on several hosts: {text_first(others, NAMED_MAX)})"
+            summary += f" (also on several hosts: {text_first(others)})"
         return SPLIT_DATA(
             summary,
             f"if that is meant, give the service the label {CONTAINER_PREFIX}{PER_HOST}; "

@@ -24,7 +24,6 @@ LOST_BACKENDS = AlarmKind("lost-backends", check="services")
 
 BATCH_S = 0.2  # delay before backends are recounted, so that one count covers a burst of changes
 COUNTED_AT_ONCE = 200  # services recounted before yielding to the event loop
-NAMED_MAX = 5  # limit on the services named in an alarm
 
 _COMING_OR_GOING = (readiness.Health.STARTING, readiness.Health.STOPPING)
 
@@ -176,7 +175,7 @@ class Monitor:
             self._cluster.alarms.clear(NO_BACKENDS, how)
             return
         noun, verb = ("services", "have") if names[1:] else ("service", "has")
-        summary = " ".join(filter(None, (noun, text_first(names, NAMED_MAX), how, verb, "no ready backend")))
+        summary = " ".join(filter(None, (noun, text_first(names), how, verb, "no ready backend")))
         remedy = shell.meshctl("service", "inspect", names[0])
         hint = "see why"
         if is_empty[names[0]]:
@@ -229,7 +228,7 @@ def _lost_backends_alarm(partial: Mapping[str, tuple[int, int]]) -> Alarm:
     lost, total = partial[first]
     summary = f"{lost} of {total} backends of service {first} {'is' if lost == 1 else 'are'} down or unstable"
     if others:
-        summary += f", as are some of {text_first(others, NAMED_MAX)}"
+        summary += f", as are some of {text_first(others)}"
     return LOST_BACKENDS(summary, "see why", remedy=shell.meshctl("service", "inspect", first))
 
 

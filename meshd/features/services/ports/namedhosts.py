@@ -7,7 +7,6 @@ from meshd.model import text_first
 from meshd.system.agent.cluster import Cluster
 
 UNKNOWN_HOST = AlarmKind("port-host-unknown", check="services")
-NAMED_MAX = 3  # limit on the ports that the alarm lists
 
 
 def update_unknown_host_alarm(cluster: Cluster, table: ServiceTable) -> None:
@@ -23,7 +22,7 @@ def update_unknown_host_alarm(cluster: Cluster, table: ServiceTable) -> None:
     alarm = None
     if closed:
         alarm = UNKNOWN_HOST(
-            f"{text_first(closed, NAMED_MAX, str)} names a host that is not a member, so a host that was "
+            f"{text_first(closed)} names a host that is not a member, so a host that was "
             "renamed has closed that port",
             "publish it with the current names: edit the Compose project's placement and deploy it, edit and "
             "apply your file, or give all of the service's ports to meshctl service update --publish",

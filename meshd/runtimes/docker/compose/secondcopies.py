@@ -20,7 +20,6 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, PeriodicJob
 
 ALARM = AlarmKind("compose-second-copy", check="services")
-NAMED_MAX = 5
 _CHAINS = """\
 	chain m_postrouting {
 		type filter hook postrouting priority filter; policy accept;
@@ -117,7 +116,7 @@ class SecondCopyGuard:
             return
         first, *others = sorted(found, key=lambda each: (each[0] != cluster.me, each))
         alarm = found[first]
-        names = text_first([f"{name} on {cluster.host_name(host)}" for host, name in others], NAMED_MAX)
+        names = text_first([f"{name} on {cluster.host_name(host)}" for host, name in others])
         summary = f"{alarm.summary} (more second copies: {names})" if others else alarm.summary
         cluster.alarms.report(ALARM(summary, alarm.hint, remedy=alarm.remedy, host=alarm.host))
 

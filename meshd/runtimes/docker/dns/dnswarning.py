@@ -17,7 +17,6 @@ from meshd.features.dns.zone import DOMAIN
 from meshd.model import text_first, text_ip
 
 ALARM = AlarmKind("docker-dns", check="names")
-SHOWN_MAX = 5
 
 
 class FailingContainer(NamedTuple):
@@ -67,7 +66,7 @@ def dns_failure_alarm(failing: Sequence[FailingContainer]) -> Alarm | None:
     group = sorted(forwardable or without_proxy or bypassing or failing)
     if not group:
         return None
-    names = text_first([each.name for each in group], SHOWN_MAX)
+    names = text_first([each.name for each in group])
     symptom = f"Docker containers cannot resolve the cluster's names ({names})"
     first = group[0]
     if first.bypass:

@@ -36,7 +36,6 @@ _ANY = (*range(1, 134),)  # every Linux errno, as the errors to ignore for a req
 # The number of requests, and of bytes, to reserve in a netlink batch for changing the NIC and the bridge
 # themselves.
 _LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024
-_NAMED_MAX = 4  # an error message lists at most this many addresses and routes
 
 _Step = tuple[bytes, tuple[int, ...], str]
 """One step of moving a NIC: (netlink request, errnos to ignore, description for error messages)."""
@@ -212,4 +211,4 @@ def _failed_move_error(
 
 
 def _describe_config_items(things: Sequence[ConfigItem]) -> str:
-    return text_first(things, _NAMED_MAX, configuration.text)
+    return text_first(things, show=configuration.text)

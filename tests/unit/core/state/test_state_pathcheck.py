@@ -144,7 +144,7 @@ def test_mtu_mismatch_report_truncates_a_long_host_list():
     ids = [bytes([n]) * 16 for n in range(20)]
     hosts = {id_: HostFacts(f"h{n:02}", bytes(4), 1, 9000 if n else 1500) for n, id_ in enumerate(ids)}
     (found,) = find_mtu_mismatches(ids[0], ids, hosts, {}, {}, lambda id_: hosts[id_].name)
-    assert found.text.endswith("h05 9000 and 14 more hosts also differ; set the same MTU on all hosts")
+    assert found.text.endswith("h05 9000 and 14 more; set the same MTU on all hosts")
 
 
 def test_unknown_underlay_mtu_is_not_compared():

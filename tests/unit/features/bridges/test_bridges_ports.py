@@ -435,14 +435,14 @@ async def test_a_port_that_was_out_already_gets_back_what_it_had_within_one_boot
 
 
 async def test_an_unconfirmed_port_leaves_although_not_all_comes_back_with_it(site, autojump_clock):
-    site.kernel.kept_back = [KernelError(what) for what in "abcd"]
+    site.kernel.kept_back = [KernelError(what) for what in "abcdef"]
     await site.add()
     with pytest.raises(KernelError, match=r"^a$"):
         await ports.remove(site.cluster, "br0", "eth0")
     assert (site.ports, site.master()) == ([], "")
     await site.add()
     await ports.stop(site.cluster)
-    assert ": a; b; c; add the missing" in site.cluster.alarms["bridge-revert"]
+    assert ": a; b; c; d; e and 1 more; add the missing" in site.cluster.alarms["bridge-revert"]
 
 
 async def test_a_caller_that_goes_leaves_no_move_half_done(site, autojump_clock):

@@ -21,12 +21,11 @@ async def orphaned(count=1):
     return cluster, made[0]
 
 
-@pytest.mark.parametrize(("count", "more"), [(5, []), (7, ["and 2 more endpoints"])])
+@pytest.mark.parametrize(("count", "more"), [(5, ""), (7, " and 2 more")])
 async def test_five_are_named_and_the_others_counted(autojump_clock, count, more):
     cluster, _ = await orphaned(count)
-    assert (text_of(await OrphanedEndpointReporter(cluster.features.endpoints.ctx).check())).split("; ") == [
-        f"e{n}: no parent" for n in range(5)
-    ] + more
+    said = text_of(await OrphanedEndpointReporter(cluster.features.endpoints.ctx).check())
+    assert said == "; ".join(f"e{n}: no parent" for n in range(5)) + more
 
 
 @pytest.mark.parametrize("record", ["endpoints", "attachments"])

@@ -86,12 +86,12 @@ async def test_sockets_are_not_read_where_nothing_is_published():
     assert text_of(await shadowed_sockets_alarm(host)) == ""
 
 
-async def test_sockets_behind_dockers_ports_are_named_once_each_in_order_and_four_at_most():
+async def test_sockets_behind_dockers_ports_are_named_once_each_in_order_and_five_at_most():
     host, _ = await host_with("80-89:80-89", owner="docker/n/e", subnets=("fd00:1::/64",))
     await attach(host, AttachRequest("blue", Netns(8, BOOT)))
-    host.kernel.sockets = [Listener(TCP, (4, 6), None, port, 0) for port in (84, 83, 82, 81, 80, 80)]
+    host.kernel.sockets = [Listener(TCP, (4, 6), None, port, 0) for port in (85, 84, 83, 82, 81, 80, 80)]
     named = (
-        f"{port}/tcp on every address (uid 0) over IPv6, published by endpoint web" for port in range(80, 84)
+        f"{port}/tcp on every address (uid 0) over IPv6, published by endpoint web" for port in range(80, 85)
     )
     assert f": {', '.join(named)} and 1 more;" in text_of(await shadowed_sockets_alarm(host))
 

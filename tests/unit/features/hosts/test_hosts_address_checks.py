@@ -177,9 +177,9 @@ def test_a_host_that_starts_again_at_this_hosts_address_has_begun_there():
     assert [*map(bool, said)] == [False, True]
 
 
-def test_hosts_are_named_in_order_and_four_at_most():
-    said = text_of(mixed_families_alarm(member(1, "2001:db8::1"), map(member, range(6, 1, -1))))
-    assert re.findall(r"host\d|\d more", said) == ["host2", "host3", "host4", "host5", "1 more"]
+def test_hosts_are_named_in_order_and_five_at_most():
+    said = text_of(mixed_families_alarm(member(1, "2001:db8::1"), map(member, range(7, 1, -1))))
+    assert re.findall(r"host\d|\d more", said) == ["host2", "host3", "host4", "host5", "host6", "1 more"]
 
 
 def test_each_trouble_has_its_own_alarm_and_a_host_that_is_gone_causes_none():

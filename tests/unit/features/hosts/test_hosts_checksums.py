@@ -190,12 +190,12 @@ async def test_only_a_hosts_own_addresses_on_an_overlay_are_tried(network, their
     assert {target for _, target, _ in asked} == tried
 
 
-async def test_hosts_that_answer_nothing_are_no_alarm_and_four_of_them_are_named():
-    host, offload = (await overlay(hosts=6)).hosts[0], ChecksumOffloadTester()
-    for _ in range(10):
+async def test_hosts_that_answer_nothing_are_no_alarm_and_five_of_them_are_named():
+    host, offload = (await overlay(hosts=7)).hosts[0], ChecksumOffloadTester()
+    for _ in range(12):
         await offload.check_next_host(host, kernel(whole=[False], bare=[False])[0])
     assert (offload.detail(host.host_name), host.alarms) == (
-        "no answer from host2, host3, host4, host5 and 1 more",
+        "no answer from host2, host3, host4, host5, host6 and 1 more",
         {},
     )
 

@@ -148,12 +148,12 @@ def test_a_host_that_hears_one_other_is_never_lonely():
         assert text_of(solitude.check(one)) == ""
 
 
-def test_shared_names_are_in_order_and_four_at_most():
-    world = World(10)
-    for number, name in enumerate("eeddccbbaa"):
+def test_shared_names_are_in_order_and_five_at_most():
+    world = World(12)
+    for number, name in enumerate("ffeeddccbbaa"):
         called(world, number, name)
     said = text_of(duplicate_names_alarm(world.hosts[0].members.values()))
-    assert re.findall(r"(\w) \(", said) == ["a", "b", "c", "d"]
+    assert re.findall(r"(\w) \(", said) == ["a", "b", "c", "d", "e"]
     assert ") and 1 more;" in said
     assert text_of(duplicate_names_alarm(reversed(world.hosts[0].members.values()))) == said
 

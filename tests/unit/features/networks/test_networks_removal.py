@@ -21,7 +21,7 @@ def put_endpoint(host, of, id_=b"e" * 16):
     [
         ([1], "1 endpoint, on host2 (1)"),
         ([4, 3, 2, 2, 1, 0], "6 endpoints, on host3 (2), host1 (1), host2 (1), host4 (1), host5 (1)"),
-        (range(6), "6 endpoints, on host1 (1), host2 (1), host3 (1), host4 (1), host5 (1), 1 more hosts"),
+        (range(6), "6 endpoints, on host1 (1), host2 (1), host3 (1), host4 (1), host5 (1) and 1 more"),
     ],
 )
 async def test_five_hosts_that_use_a_network_are_named_most_endpoints_first(users, words):

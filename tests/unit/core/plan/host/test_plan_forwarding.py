@@ -21,7 +21,7 @@ def test_disabled_forwarding_gets_a_warning_and_command_per_family():
         forwarding_alarms(ForwardingSettings(False, False), ["red", "blue", "bridge"], ["blue"])
     )
     assert v4 == (
-        "IPv4 is not forwarded on this host: endpoints of network blue and 2 more networks cannot reach external hosts; "
+        "IPv4 is not forwarded on this host: endpoints of network blue and 2 more cannot reach external hosts; "
         "run: sysctl -w net/ipv4/ip_forward=1"
     )
     assert v6.endswith(

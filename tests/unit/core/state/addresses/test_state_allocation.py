@@ -169,7 +169,7 @@ def test_owner_of_only_non_transferable_blocks_is_asked_for_addresses_last():
     )
 
 
-def test_allocation_error_lists_only_three_unreachable_block_owners():
+def test_allocation_error_lists_the_unreachable_block_owners():
     world = World((4, 1, B), (5, 1, C), (6, 1, D), (7, 1, b"E" * 16))
     with pytest.raises(Unavailable) as caught:
         choose_address_index(
@@ -177,7 +177,7 @@ def test_allocation_error_lists_only_three_unreachable_block_owners():
         )
     assert caught.value.what == (
         "no free address of network blue is reachable: 41414141 has 9 free, 42424242 has 1 free, 43434343 has 1 free, "
-        "and 2 more hosts have free addresses"
+        "44444444 has 1 free, 45454545 has 1 free"
     )
 
 
