@@ -49,7 +49,7 @@ from tests.support.attaching import made
 from tests.support.lab_engine import Engine, new_id
 from tests.support.world import World
 
-WARM_UP = 150  # objects that load the code and fill the event log before the measurement begins
+WARM_UP = 150  # objects that add the feature and fill the event log before the measurement begins
 QUIET_S = 6.0  # long enough for a round of the periodic jobs
 KEPT = "kept"  # a network that stays, with a container on each host
 
@@ -225,7 +225,7 @@ def on_daemons(kind: str, count: int) -> None:
         cycle = getattr(site, kind)
         if kind not in WITHOUT_HISTORY:
             site.fill_history()
-        cycle(0)  # so that every restart loads the code that this kind needs
+        cycle(0)  # so that every restart adds the parts that this kind needs
         disk = site.compact()
         started = site.resident_kb()
         for number in range(1, WARM_UP + 1):

@@ -1,4 +1,4 @@
-"""A daemon keeps working when an upgrade or a removal changes its files, even code it has not loaded yet."""
+"""A daemon keeps working when an upgrade or a removal changes its files, even libraries it has not loaded yet."""
 
 import importlib.util
 import os
@@ -52,7 +52,7 @@ def test_features_are_first_used_after_the_files_have_changed(
     )  # needs pyroute2 on both hosts
     assert traced.returncode == 0, traced.stdout + traced.stderr
     assert "meshd_ready 1" in two.get("report", all="1")[one.name]["metrics.txt"]
-    assert "/v1/apply" in one.get("openapi.json")["paths"]  # loads every route
+    assert "/v1/apply" in one.get("openapi.json")["paths"]
     runtime = Runtime(one, network)
     assert runtime.add("late", f"/run/netns/{lab2.container(network)}")["ips"]
     runtime.delete("late")
