@@ -161,10 +161,12 @@ def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_packag
         assert "CapBnd:\t0000000000001000" in one.sh(f"cat /proc/{main_pid(one)}/status")
         server = Container(two, "server", "python3", "-c", SERVER)
         stack.callback(server.end)
-        client = Container(one, "client", "python3", "-c", CLIENT, server.address)
-        stack.callback(client.end)
+        # The programs load for a first container, and a connection that is older stays on the ordinary path.
+        stack.callback(Container(one, "first", "sleep", "900").end)
         for host in lan.hosts:
             wait_active(host)
+        client = Container(one, "client", "python3", "-c", CLIENT, server.address)
+        stack.callback(client.end)
         goes_on(client)
         assert encapsulated(one) > 25
 
