@@ -196,7 +196,10 @@ def test_accelerated_connections_pass_and_return_to_the_bridge(site: Site, firew
     """ufw passes the proof, so acceleration goes on until it is turned off. firewalld ends it."""
     skip_unless_supported()
     set_br_netfilter(site.lab, True)
-    wait_for("acceleration", NOTICED_S, lambda: state(site.host)["endpoints"])
+    if firewall == "ufw":
+        site.system.sh(f"{documented('ufw')}\nufw --force enable")
+        all_works(site)
+    wait_for("acceleration", lambda: state(site.host)["endpoints"], NOTICED_S)
     with closing(Server(site.web.ns, "web")), closing(Server(site.db.ns, "db")), ExitStack() as stack:
         connections = [
             stack.enter_context(connect(client.ns, ip, 8000, kind))
@@ -206,13 +209,11 @@ def test_accelerated_connections_pass_and_return_to_the_bridge(site: Site, firew
         ]
         assert all(is_fast(site.host, each) for each in connections)
         if firewall == "ufw":
-            site.system.sh(f"{documented('ufw')}\nufw --force enable")
-            wait_for("the proof", NOTICED_S, lambda: all(is_fast(site.host, each) for each in connections))
             accelerate(site.host, on=False)
         else:
             start_firewalld(site)
             follow_advice(site, "other firewalls")
-            wait_for("the ordinary path", NOTICED_S, lambda: state(site.host)["firewall"])
+            wait_for("the ordinary path", lambda: state(site.host)["firewall"], NOTICED_S)
         for each in connections:
             talk(each)
     all_works(site)
