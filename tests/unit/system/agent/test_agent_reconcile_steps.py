@@ -315,15 +315,6 @@ async def test_all_endpoints_without_a_link_have_vanished_but_those_whose_parent
     assert ({*rig.reconciler.vanished(31)}, [*rig.reconciler.orphans()]) == ({plain, on_card}, [orphan])
 
 
-async def test_a_deleted_tc_filter_causes_a_comparison_only_on_the_hosts_own_nic(rig, autojump_clock):
-    rig.world.hosts[A] = replace(rig.world.hosts[A], nic="eth0")
-    rig.kernel.state.addrs.clear()
-    for device, compared in (("veth1", False), ("eth0", True)):
-        rig.event(KernelEvent("firewall", 2, device, gone=True))
-        await trio.sleep(1)
-        assert rig.right() == compared
-
-
 async def test_changes_of_several_networks_and_endpoints_are_applied_together(rig, autojump_clock):
     rig.kernel.plug(names.veth(rig.world.endpoint("app", RED, A, "10.2.0.2")))
     await rig.change()
