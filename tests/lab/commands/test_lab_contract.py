@@ -303,6 +303,7 @@ def test_a_refusal_over_http_is_error_hint_and_code_and_changes_nothing(
         "application/json",
         FAULTS[request_line][1],
     )
+    assert document.pop("unchanged", True) is True
     assert set(document) == {"error", "hint", "code"}
     assert document["error"]
     assert all("\n" not in document[name] for name in document)
