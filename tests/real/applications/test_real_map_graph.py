@@ -515,7 +515,13 @@ def test_every_problem_offers_a_command(shown):
     for name, cause in {"sick": "runtime-check", "paused": "paused", "down": "interface-down"}.items():
         scene.attach(name, host_id=host_id(1), **not_ready(cause))
     backend = scene.attach("backend", host_id=host_id(1), **not_ready("service-check"))
-    failing = {"id": backend["id"], "state": "unhealthy", "cause": "service-check"}
+    failing = {
+        "id": backend["id"],
+        "endpoint": "backend",
+        "host": "h1",
+        "state": "unhealthy",
+        "cause": "service-check",
+    }
     scene.parts["records"]["services"] = [service("api", failing) | {"project": ""}]
     scene.attach("orphan", host_id=host_id(1), why="its parent was deleted")
     scene.call("outside:203.0.113.9", "shop/cache", "unanswered")

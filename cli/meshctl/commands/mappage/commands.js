@@ -30,7 +30,7 @@ function faultCommand(container) {
   if (hostFailed) return command("", "meshctl", "ping", host);
   if (condition === "stale") return command(host, "meshctl", "doctor");
   if (["paused", "runtime-check"].includes(cause)) return command(host, "docker", "inspect", "--format", "{{json .State}}", name);
-  const service = said.records.services.find(({backends}) => backends.some(each => each.id === id && each.cause === "service-check"));
+  const service = [...cluster.services.values()].find(({backends}) => backends.some(each => each.id === id && each.cause === "service-check"));
   return service ? traceFrom(container, service.name) : command(host, "meshctl", "endpoint", "inspect", argumentFor(container));
 }
 

@@ -125,3 +125,21 @@ def test_dns_prefers_reachable_replicas_and_omits_those_without_an_interface():
         assert readiness.select_dns_replicas(left, {NET: PLAIN}, reach) == left[:1]
         del left[0]
     assert readiness.select_dns_replicas(left, {NET: PLAIN}, reach) == []
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({}, ""),
+        ({"draining": True}, "drained"),
+        ({"health": "starting"}, "starting"),
+        ({"health": "stopping"}, "stopping"),
+        ({"health": "paused"}, "paused"),
+        ({"health": "unhealthy"}, "runtime-check"),
+        ({"link": "gone"}, "ended"),
+        ({"results": (FAILING, FAILING)}, "service-check"),
+    ],
+)
+def test_an_endpoint_and_its_backend_have_the_same_cause(fields, cause):
+    web = endpoint(1, **fields)
+    assert (readiness.overall_readiness(web).cause, decide(web)[0].cause) == (cause, cause)

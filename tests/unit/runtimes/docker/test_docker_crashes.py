@@ -89,6 +89,7 @@ def test_a_container_is_reported_unless_its_end_was_asked_for(state, events, sig
     run = replace(DB, **state)
     crash = judge(run, events, None, FACTS._replace(running={run.id: sighting} if sighting else {}))
     assert (crash and crash.reason) == reason
+    assert crash is None or crash.has_exited == ("exit code" in reason)
 
 
 @pytest.mark.parametrize(
