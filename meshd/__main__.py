@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
 from meshd import __version__, config
-from meshd.errors import ConfigError, Expelled, MeshdError
+from meshd.errors import ConfigError, Expelled, MeshdError, StateError
 from meshd.system.process import imports
 from meshd.system.storage import files
 from meshd.text import escaped
@@ -101,6 +101,8 @@ def main(argv: list[str] | None = None) -> int:
         return _print_error(error, 2)
     except Expelled as error:
         return _print_error(error, EXIT_LEFT)
+    except StateError as error:
+        return _print_error(error, 1, outcome="" if error.unchanged else "; nothing was started")
     except MeshdError as error:
         return _print_error(error, 1)
     return 0
@@ -116,8 +118,8 @@ def _check_keyring_files(keyring: Path) -> None:
     founding.read_cluster_toml(keyring)
 
 
-def _print_error(error: MeshdError, code: int) -> int:
-    lines = [f"error: {error}", *([f"hint: {error.hint}"] if error.hint else [])]
+def _print_error(error: MeshdError, code: int, outcome: str = "") -> int:
+    lines = [f"error: {error}{outcome}", *([f"hint: {error.hint}"] if error.hint else [])]
     # Escape control characters, because the error may quote any text from the operator's file.
     text = "".join(f"{escaped(line)}\n" for line in lines)
     _write(text, sys.stderr)

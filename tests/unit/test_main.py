@@ -49,7 +49,7 @@ def test_the_command_starts_what_it_is_asked_for(started, argv, what):
         (lambda *_: True, 10, ""),
         (raising(Expelled("forgotten")), 10, "error: forgotten\n"),
         (raising(ConfigError("wrong", "mend it")), 2, "error: wrong\nhint: mend it\n"),
-        (raising(StateError("damaged")), 1, "error: damaged\n"),
+        (raising(StateError("damaged")), 1, "error: damaged; nothing was started\n"),
     ],
 )
 def test_the_status_tells_systemd_why_the_daemon_ended(monkeypatch, capsys, run, status, said):
