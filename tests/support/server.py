@@ -26,7 +26,7 @@ HERE, THERE = (socket.inet_ntoa((127 << 24 | os.getpid() << 2 | last).to_bytes(4
 
 def gossip_port():
     """Return this process's port. The workers of one run share HERE, because they are forked after the import."""
-    return 10000 + os.getpid() % 20000
+    return 20000 + os.getpid() % 12000  # between meshd's default ports and the ephemeral ones
 
 
 class Server(Machine):
