@@ -46,7 +46,7 @@ def _value(space, value) -> str:
         return f"{_value(space, value[0])} to {_value(space, value[-1])}{step}"
     if space is ResourceKind.PACKET_PRIORITY:
         return code(f"{value >> 16:x}:{value & 0xFFFF:x}")
-    return code(f"{value:#010x}" if space is ResourceKind.MARK_BITS else str(value))
+    return code(f"{value:#010x}" if space in (ResourceKind.MARK_BITS, ResourceKind.MARK) else str(value))
 
 
 def page() -> str:

@@ -66,6 +66,9 @@ class FakeBridging:
 
 
 class NoFirewall:
+    def can_drop_incoming(self):
+        return False
+
     def closed_forward_chains(self):
         return {}
 
@@ -83,7 +86,7 @@ class FakeKernel:
 
     def __init__(self, being_made):
         self.bridging = FakeBridging()
-        self.openings = NoFirewall()
+        self.openings = self.reinjection = NoFirewall()
         self.being_made = being_made
         self.links = {}
         self.moved = set()  # peers that are in a namespace by now

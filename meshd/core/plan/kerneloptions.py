@@ -43,7 +43,8 @@ class Option(NamedTuple):
 
 _ALL = "all networks"
 _REMOTE_CLIENTS = "clients that reach this host's backends through another host's published port"
-_BARRIER = "keeping networks closed during an nftables flush, narrow paths and acceleration"
+_GATE = "published ports on a host with a firewall"
+_BARRIER = f"keeping networks closed during an nftables flush, {_GATE}, narrow paths and acceleration"
 
 REQUIRED = (
     Option("NET_NS", "", _ALL),
@@ -64,7 +65,18 @@ REQUIRED = (
 
 CLSACT = Option("NET_SCH_INGRESS", "sch_ingress", _BARRIER)
 CLS_BPF = Option("NET_CLS_BPF", "cls_bpf", _BARRIER)
-MIRRED = Option("NET_ACT_MIRRED", "act_mirred", "large UDP packets on narrow paths between hosts")
+MIRRED = Option("NET_ACT_MIRRED", "act_mirred", f"{_GATE}, and large UDP packets on narrow paths")
+# The fallback removes only the gate's statement, which closes the published ports.
+DUP = tuple(
+    Option(
+        f"NFT_DUP_IPV{version}", f"nft_dup_ipv{version}", f"{_GATE}, and {_REMOTE_CLIENTS}",
+        NftOptionUsage(
+            rf'\b(dup to {family} )|\bdup to {loopback} device "lo"', f"dup to {family} saddr", family,
+            fallback=r"\1",
+        ),
+    )
+    for version, family, loopback in ((4, "ip", "127.0.0.1"), (6, "ip6", "::1"))
+)  # fmt: skip
 TIMEOUTS = Option(
     "NF_CONNTRACK_TIMEOUT", "",
     "keeping idle half-closed connections longer than nf_conntrack_tcp_timeout_close_wait",
@@ -90,12 +102,7 @@ OPTIONAL = (
         "NF_CONNTRACK_ZONES", "", f"DNS names, network policy, and {_REMOTE_CLIENTS}",
         NftOptionUsage(r"\bct (original )?zone\b", "ct original zone set 1"),
     ),
-    Option("NFT_DUP_IPV4", "nft_dup_ipv4", _REMOTE_CLIENTS,
-           NftOptionUsage(r"\bdup to ip ", "dup to ip saddr", "ip")),
-    Option(
-        "NFT_DUP_IPV6", "nft_dup_ipv6", _REMOTE_CLIENTS,
-        NftOptionUsage(r"\bdup to ip6 ", "dup to ip6 saddr", "ip6")
-    ),
+    *DUP,
     Option("NF_TABLES_ARP", "", "services' LAN addresses", NftOptionUsage(r"table arp ", "accept", "arp")),
     Option("NF_CONNTRACK_MARK", "", "WireGuard clients", NftOptionUsage(r"\bct mark\b", "ct mark set 1")),
     Option(

@@ -42,6 +42,10 @@ class ForeignDevicesChanged(NamedTuple):
     of_tap: bool = False
 
 
+class ForeignFirewallsChanged(NamedTuple):
+    """Another program may have changed its nftables rules."""
+
+
 class FiltersDeleted(NamedTuple):
     """Another program has deleted tc filters, which may be meshd's, from a device."""
 

@@ -100,17 +100,17 @@ class Rulesets:
         """Return the rulesets' changes since the last call, to pass to ``write``. Call on the event loop."""
         changed = self._changed
         self._changed = {}
-        return [(ruleset, ruleset.take_changes()) for ruleset in changed]
+        return [(ruleset, ruleset.take_changes()) for ruleset in _in_writing_order(changed)]
 
     def active(self) -> list[Ruleset]:
         """Return the rulesets that are in use, and so need checking and repair. Call on the event loop."""
-        return [ruleset for ruleset in self._tables if ruleset.active and not self._released]
+        return _in_writing_order(each for each in self._tables if each.active and not self._released)
 
     def write(self, changes: Iterable[tuple[Ruleset, Changes]]) -> None:
         """Write changes, in one transaction for each ruleset. Runs in the kernel thread."""
         for ruleset, some in changes:
             try:
-                self._tables[ruleset].change(some)
+                self._tables[ruleset].change(ruleset.adapt(some))
                 ruleset.error = None
             except KernelError as error:
                 ruleset.error = error
@@ -143,6 +143,10 @@ class Rulesets:
         for ruleset in self._tables:
             ruleset.on_change = lambda: None
         return [*self._tables.values()]
+
+
+def _in_writing_order(rulesets: Iterable[Ruleset]) -> list[Ruleset]:
+    return sorted(rulesets, key=lambda ruleset: not ruleset.goes_first)
 
 
 def _is_lasting(error: KernelError) -> bool:

@@ -36,6 +36,7 @@ from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.firewall.nameserver import NameServerAccess
 from meshd.system.kernel.firewall.nft import NftTableManager, OtherClusterPort
 from meshd.system.kernel.firewall.packetwatch import PacketTracer
+from meshd.system.kernel.firewall.reinjection import Reinjection
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay, uplinks
 from meshd.system.kernel.host.lanaddresses import LanAddresses
@@ -84,6 +85,7 @@ class Namespace:
         )
         self.transit = ForwardingSysctls(self._netlink, self._firewall)  # IP forwarding
         self.barrier = BarrierFilterManager(self._netlink)  # the tc filters behind network policy
+        self.reinjection = Reinjection(self._netlink, self._firewall.socket.options)  # for the ports' gate
         self.routing = Routing(self._netlink)  # the features' routing rules and routes
         self.tunnel_routes = TunnelRoutes(self._netlink, vxlan_port)  # the MTUs of tunnels on narrow paths
         self.names = NameServerAccess(self.openings, self._netlink)

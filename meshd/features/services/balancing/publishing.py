@@ -41,6 +41,10 @@ class PublishedPorts:
         self.lan_ips: Set[bytes] = frozenset()
         """The LAN addresses that this host translates for its containers, whichever host holds them."""
         self.on_lan_change: Callable[[], None] = lambda: None  # called when ``lan_ports`` may have changed
+        self.on_open: Callable[[ServiceId, Service | None, Sequence[PortRangeMapping]], None] = lambda *_: (
+            None
+        )
+        """Called with a service's open host ports whenever they may have changed."""
 
     def replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> set[ServiceId]:
         """Handle a changed record, which ``served`` already has. Return the other affected services."""
@@ -122,6 +126,7 @@ class PublishedPorts:
                 pooled = (each for each in ranges if elements.uses_slot_pool(service, each))
                 found = pools.host_port_pool_elements(self._rules, service, pooled)
             self._rules.put(("entries", id_), found)
+            self.on_open(id_, service, self.forwarded(id_))
         if ids and self.lan_ips:
             self.on_lan_change()
         return ids

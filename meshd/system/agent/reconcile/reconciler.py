@@ -465,6 +465,7 @@ class Reconciler:
         now = trio.current_time()
         contested = self._writer.status.contested
         self._firewall_checks.begin()
+        self._report(reports.ForeignFirewallsChanged())
         await self.in_kernel_thread(self._writer.repair_foreign_firewalls, now)
         self._firewall_checks.end(now, trio.current_time(), failed=self._forwarding.failed)
         self._schedule_retry_if_failed()

@@ -5,19 +5,17 @@ frame's route as well as its conntrack entry. The ingress filter then hands the 
 inert without the nftables rules that set the mark.
 """
 
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Set
 from typing import get_args
 
 from meshd.core.plan import names
 from meshd.core.plan.barrier import FilterAttachPoint, Hook, mark_match_program
 from meshd.core.plan.changes.findings import WHY_ABSENT
-from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MIRRED, MissingOptionError, Option
+from meshd.core.plan.kerneloptions import CLSACT
 from meshd.core.plan.marks import SECOND_PASS
 from meshd.core.plan.objects import Finding
 from meshd.core.plan.reserved_numbers import SECOND_PASS_PREFERENCE
-from meshd.errors import KernelError
 from meshd.model import NetworkId
-from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import tcfilters
 from meshd.system.kernel.netlink.netlink import Netlink
 
@@ -43,7 +41,7 @@ def sync_redirect_filters(link: Netlink, wanted: Set[NetworkId], ours: Iterable[
                 for slot in (egress, ingress)
             ]
         elif bridge := link.index_of(names.bridge(network)):
-            _raise_tc_error(
+            tcfilters.raise_first_error(
                 "the qdisc for a narrow path", link.transact([tcfilters.pack_add_clsact(device)]), CLSACT
             )
             added += [
@@ -51,9 +49,7 @@ def sync_redirect_filters(link: Netlink, wanted: Set[NetworkId], ours: Iterable[
                 _redirect_filter_request(egress, device, "ingress", device),
             ]
     link.transact(deleted)  # most devices never had the filters
-    answers = link.transact(added)
-    no_classifier = any(each and "classifier" in each.words for each in answers)
-    _raise_tc_error("the tc filter for a narrow path", answers, CLS_BPF if no_classifier else MIRRED)
+    tcfilters.raise_redirect_error("the tc filter for a narrow path", link.transact(added))
 
 
 def missing_filters(link: Netlink, wanted: Iterable[NetworkId]) -> list[Finding]:
@@ -66,14 +62,6 @@ def missing_filters(link: Netlink, wanted: Iterable[NetworkId]) -> list[Finding]
         for hook in get_args(Hook)
         if FilterAttachPoint(name, hook, 1) not in present
     ]
-
-
-def _raise_tc_error(what: str, answers: Sequence[KernelError | None], option: Option) -> None:
-    if isinstance(
-        error := tcfilters.explain_missing_option(failures.first_error(answers), option), MissingOptionError
-    ):
-        raise error
-    failures.raise_first_error(what, answers)
 
 
 def _redirect_filter_request(slot: FilterAttachPoint, device: int, hook: Hook, target: int) -> bytes:

@@ -6,17 +6,19 @@ Layout: linux/rtnetlink.h (tcmsg), linux/pkt_cls.h, linux/tc_act/tc_mirred.h.
 import errno
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from meshd.core.plan.barrier import INSTRUCTION, PASS, FilterAttachPoint, Hook
-from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MissingOptionError, Option
+from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MIRRED, MissingOptionError, Option
 from meshd.core.plan.reserved_numbers import (
     ACCELERATION_PREFERENCE,
     BARRIER_PREFERENCE,
     CLOSED_TAP_PREFERENCE,
+    GATE_PREFERENCE,
     SECOND_PASS_PREFERENCE,
 )
 from meshd.errors import KernelError
+from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.netlink import Netlink
 
@@ -38,6 +40,7 @@ _OWN_PREFERENCES = (
     BARRIER_PREFERENCE,
     SECOND_PASS_PREFERENCE,
     CLOSED_TAP_PREFERENCE,
+    GATE_PREFERENCE,
     ACCELERATION_PREFERENCE,
 )
 _GONE = (errno.ENOENT, errno.ENODEV)
@@ -135,6 +138,19 @@ def put(
 def explain_missing_option(error: KernelError | None, option: Option) -> KernelError | None:
     """Name the missing option if the kernel does not know the kind of a new qdisc, filter or action."""
     return MissingOptionError([option]) if error and error.errno in _UNKNOWN_KIND else error
+
+
+def raise_first_error(what: str, answers: Sequence[KernelError | None], option: Option) -> None:
+    """Raise the first of the kernel's refusals, or MissingOptionError if ``option`` is the cause."""
+    if isinstance(error := explain_missing_option(failures.first_error(answers), option), MissingOptionError):
+        raise error
+    failures.raise_first_error(what, answers)
+
+
+def raise_redirect_error(what: str, answers: Sequence[KernelError | None]) -> None:
+    """Raise the first refusal of filters that have a ``redirect_action``."""
+    no_classifier = any(each and "classifier" in each.words for each in answers)
+    raise_first_error(what, answers, CLS_BPF if no_classifier else MIRRED)
 
 
 def delete(
