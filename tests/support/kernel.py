@@ -66,9 +66,6 @@ class FakeBridging:
 
 
 class NoFirewall:
-    def can_drop_incoming(self):
-        return False
-
     def closed_forward_chains(self):
         return {}
 
@@ -86,7 +83,7 @@ class FakeKernel:
 
     def __init__(self, being_made):
         self.bridging = FakeBridging()
-        self.openings = self.reinjection = NoFirewall()
+        self.openings = NoFirewall()
         self.being_made = being_made
         self.links = {}
         self.moved = set()  # peers that are in a namespace by now
@@ -131,6 +128,9 @@ class FakeKernel:
 
     def published_elsewhere(self):
         return list(self.elsewhere)
+
+    def can_drop_incoming(self):
+        return False
 
     def public_interfaces(self):
         return frozenset()

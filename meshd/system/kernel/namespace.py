@@ -29,7 +29,7 @@ from meshd.system.kernel.devices.lan import LanDevices
 from meshd.system.kernel.devices.links import Links, VethPeerSpec
 from meshd.system.kernel.devices.taps import Taps
 from meshd.system.kernel.devices.vxlans import ForeignVxlan
-from meshd.system.kernel.firewall import kubeproxy, nfttool, secondpass
+from meshd.system.kernel.firewall import incoming, kubeproxy, nfttool, secondpass
 from meshd.system.kernel.firewall.accept_rules import AcceptRuleManager
 from meshd.system.kernel.firewall.barrier import BarrierFilterManager
 from meshd.system.kernel.firewall.conntrack import Conntrack
@@ -283,6 +283,10 @@ class Namespace:
         Raises KernelError, or ConfigError if this host has no usable address.
         """
         return underlay.read_underlay(self._netlink, wanted, cluster_mark)
+
+    def can_drop_incoming(self) -> bool:
+        """Return whether other programs' rules might refuse a packet for this host. Raises KernelError."""
+        return incoming.can_drop_incoming()
 
     def public_interfaces(self) -> frozenset[str]:
         """Return the names of the interfaces that face the internet. Raises KernelError."""

@@ -5,7 +5,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+import structlog
+
 from meshd.errors import KernelError
+
+log = structlog.get_logger("meshd.firewall")
 
 FILE = "firewall-seen"  # in state_dir; it is empty, and exists while the firewall is remembered
 KEEP_S = 600.0  # how long the rules may be missing before the firewall is forgotten
@@ -27,7 +31,8 @@ class FirewallMemory:
             return True
         try:
             is_seen = can_drop_incoming()
-        except KernelError:
+        except KernelError as error:
+            log.warning("the host's firewall cannot be read", error=error.what, seldom=True)
             return True
         with suppress(OSError):  # with a full disk, the firewall is still remembered until the daemon stops
             if is_seen:

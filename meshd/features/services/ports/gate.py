@@ -174,7 +174,10 @@ class Gate(Ruleset):
             summary = (
                 f"all published ports are closed, because the host's firewall cannot judge them: {error.what}"
             )
-            hint = error.hint or "delete the qdisc that another program has added: tc qdisc show dev lo"
+            hint = (
+                error.hint
+                or "if another program has added that qdisc to lo, run: tc qdisc delete dev lo ingress"
+            )
             self._cluster.alarms.report(BLOCKED(summary, hint, subject=self.name))
         else:
             self._cluster.alarms.clear(BLOCKED, self.name)
@@ -197,7 +200,7 @@ class Gate(Ruleset):
 
     def _survey(self, rewrite: bool) -> None:
         """Decide whether the host needs the gate, and give its interfaces their filters."""
-        kernel = self._cluster.kernel.reinjection
+        kernel = self._cluster.kernel
         had_gate = self._interfaces is not None
         is_needed = bool(self._ports) and self._firewall.is_present(
             kernel.can_drop_incoming, time.monotonic()
@@ -206,9 +209,9 @@ class Gate(Ruleset):
         error = None
         try:
             if is_needed:
-                self._interfaces = self._serve_interfaces(kernel, rewrite=rewrite)
+                self._interfaces = self._serve_interfaces(kernel.reinjection, rewrite=rewrite)
             elif had_gate:
-                kernel.set_filters({})
+                kernel.reinjection.set_filters({})
         except KernelError as refusal:
             error = refusal
         self._filter_error = error if is_needed else None
