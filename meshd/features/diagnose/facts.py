@@ -108,6 +108,7 @@ class Rule(msgspec.Struct, frozen=True):
     chain: str
     handle: int = 0
     by_address: bool = False  # iptables-legacy only: the rule selects addresses or an ipset, but no protocol
+    iptables: bool | None = None  # whether the table is iptables-nft's; None if that is unknown
 
 
 class Seen(msgspec.Struct, frozen=True):

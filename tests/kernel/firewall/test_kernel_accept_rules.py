@@ -81,6 +81,9 @@ PLACES = {
     "cloud image": f"chain c {{ {SHUT} * reject; tcp dport 80 accept; }}",
     "new connections": f"chain c {{ {FORWARD} ct state invalid drop; * ct state new drop; }}",
     "all but loopback": f'chain c {{ {SHUT} tcp dport 25 drop; * iifname != "lo" drop; }}',
+    "all but to loopback": f'chain c {{ {SHUT} tcp dport 25 drop; * oifname != "lo" drop; }}',
+    "shared chain that picks the rejection": f"""chain end {{ ip saddr 224.0.0.0/4 drop; meta l4proto tcp reject; reject; }}
+        chain c {{ {SHUT} tcp dport 25 goto end; * goto end; }}""",
     "allow list": f"chain allow {{ tcp dport 80 return; drop; }}; chain c {{ {SHUT} jump allow; * }}",
     "rate limit": f"chain c {{ {SHUT} limit rate over 9/second reject; * }}",
     "statement without a JSON form": f"map m {{ type ipv4_addr : mark; flags dynamic; }}; chain c {{ {SHUT} update @m {{ ip saddr : 1 }}; * }}",
@@ -259,6 +262,7 @@ def test_each_zone_of_firewalld_is_opened_behind_its_own_rules(host):
 
 
 def test_a_default_drop_that_input_shares_is_reported_instead_of_opened(host):
+    ip_batch(host, "link add eth0 type bridge", "address add 192.0.2.1/24 dev eth0")
     load(host, f"""table ip filter {{
         chain both {{ tcp dport 22 accept; drop; }}
         chain FORWARD {{ {FORWARD} jump both; }}; chain INPUT {{ {INPUT} jump both; }}
@@ -267,7 +271,7 @@ def test_a_default_drop_that_input_shares_is_reported_instead_of_opened(host):
     assert ours(host) == {"both": [V4]}
     assert "chain both" in host.kernel.openings.blocked["forward"][FILTER].what
     assert len(findings(host)[0]) == 1
-    host.run("nft", "; ".join(f"insert rule {FILTER} {rule}" for rule in PAIR))
+    host.run("sh", "-ec", host.kernel.openings.blocked["forward"][FILTER].remedy)
     ensure(host)
     assert (host.kernel.openings.blocked["forward"], findings(host)) == ({}, [[], []])
 

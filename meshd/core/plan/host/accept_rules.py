@@ -2,11 +2,12 @@
 
 An accept rule in meshd's own tables cannot help, because a drop in any chain on a hook is final. The rules
 are in nft's JSON form. They use only what iptables-nft writes itself, because it shows a rule that it cannot
-parse as accepting everything, and would restore it that way.
+parse as accepting everything, and would restore it that way. The exception is ``REPLIES``, which the kernel
+layer writes as an iptables extension there.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any, Literal, NamedTuple
 
 from meshd.core.plan import marks, names
@@ -23,6 +24,8 @@ COMMENT = re.compile(rf"{names.MARK}(-\d+)?: (open_forward|queries|services)")
 """Matches the comments of the rules of all meshd clusters on this host."""
 
 BRIDGES = f"{names.BRIDGE}*"  # also covers the devices of --host-access
+REPLIES: Part = {"match": {"op": "==", "left": {"ct": {"key": "direction"}}, "right": "reply"}}
+"""Matches replies. ``ct state established`` would also let their open calls past a kill switch."""
 _DOCKER_BRIDGE = re.compile("docker0|docker_gwbridge|br-[0-9a-f]{12}")
 _DOCKER_ISOLATION = "DOCKER-ISOLATION-STAGE-1"
 _ACCEPT: Part = {"accept": None}
@@ -40,13 +43,6 @@ class InsertedRule(NamedTuple):
     parts: Sequence[Part]  # the matches and the verdict
 
 
-class ChainRulePlan(NamedTuple):
-    """The rules that one base chain needs."""
-
-    additions: list[InsertedRule]
-    shared: str = ""  # the chain with the default drop, if rules there would also open something else
-
-
 def ownership_comment(hook: Hook, table: str) -> str:
     """Return the comment that marks the rules of the cluster whose own tables are called ``table``.
 
@@ -58,13 +54,14 @@ def ownership_comment(hook: Hook, table: str) -> str:
 
 
 def plan_accept_rules(
-    base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_device: str = ""
-) -> ChainRulePlan:
+    base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_device: str, restricted: Set[int]
+) -> list[InsertedRule]:
     """Return the rules that lift a base chain's default drop.
 
     ``devices`` names the host's interfaces, and ``relay_device`` the tunnel if this host relays for others.
+    Containers do not get out in the ``restricted`` IP versions (outbound.py).
     """
-    theirs = {chain: [rule for rule in own if not is_meshd_rule(rule)] for chain, own in rules.items()}
+    theirs = without_meshd_rules(rules)
     places = defaultdrop.insertion_points(base, theirs)
     if base["hook"] == "input":
         exceptions = []
@@ -74,22 +71,32 @@ def plan_accept_rules(
             [_interface_match("oifname", name), _DROP] for name in names.similar_foreign_names(devices)
         ]
         accepts = [_accept_own_packets()]
-        places = [place for place in places if not place.shared]
-    elif shared := [place.chain for place in places if place.shared]:
-        return ChainRulePlan([], "" if _operator_accepts_bridges(base, theirs) else shared[0])
     else:
         exceptions = [
             *_docker_bridge_exceptions(theirs.get(base["name"], ()), devices),
             *_similar_device_exceptions(devices),
         ]
-        accepts = [[_interface_match(way, BRIDGES), _ACCEPT] for way in ("iifname", "oifname")]
+        closed = restricted & {"ip": {4}, "ip6": {6}}.get(base["family"], {4, 6})
+        from_bridges = _interface_match("iifname", BRIDGES)
+        accepts = [] if closed else [[from_bridges, _ACCEPT]]
+        accepts.append([_interface_match("oifname", BRIDGES), _ACCEPT])
         if relay_device and base["family"] != "ip":
             accepts.append(
                 [*(_interface_match(way, relay_device) for way in ("iifname", "oifname")), _ACCEPT]
             )
-    return ChainRulePlan(
-        [each for place in places for each in _rules_to_insert_at(place, exceptions, accepts)]
-    )
+        if len(closed) == 1 and base["family"] == "inet":
+            other = _match_expression({"meta": {"key": "nfproto"}}, "ipv6" if 4 in closed else "ipv4")
+            accepts.append([from_bridges, other, _ACCEPT])
+        if closed:
+            accepts.append([from_bridges, REPLIES, _ACCEPT])
+    if base["hook"] != "input":
+        places = [place for place in places if not place.shared]
+    return [each for place in places for each in _rules_to_insert_at(place, exceptions, accepts)]
+
+
+def without_meshd_rules(rules: Rules) -> Rules:
+    """Return the rules of a table that no meshd cluster has added."""
+    return {chain: [rule for rule in own if not is_meshd_rule(rule)] for chain, own in rules.items()}
 
 
 def installed_rules(rules: Rules, mark: str) -> dict[int, InsertedRule]:
@@ -128,12 +135,18 @@ def is_meshd_rule(rule: Rule) -> bool:
     return COMMENT.fullmatch(rule.get("comment", "")) is not None
 
 
-def _operator_accepts_bridges(base: Mapping[str, Any], rules: Rules) -> bool:
-    """Return whether the operator's own rules accept the packets from meshd's bridges."""
-    packet = {"meta iifname": names.ANY_BRIDGE, "ct state": "new"}
-    return verdicts.predict_verdict(
-        lambda chain: rules.get(chain, ()), base, packet, skip_undecidable=True
-    ).accepted
+def operator_admits_containers(base: Mapping[str, Any], rules: Rules, packet: verdicts.Packet) -> bool:
+    """Return whether a rule for the packet's bridge or subnet accepts some traffic, or leads to a chain."""
+    for chain in defaultdrop.reachable_chains(rules, base["name"]):
+        for parts in map(verdicts.significant_rule_parts, rules.get(chain, ())):
+            if any(part.keys() & {"accept", "jump", "goto"} for part in parts) and any(
+                verdicts.matched_packet_field(part) in ("meta iifname", "ip saddr", "ip6 saddr")
+                and part["match"]["op"] == "=="
+                and verdicts.certainly_matches(part["match"], packet)
+                for part in parts
+            ):
+                return True
+    return False
 
 
 def _rules_to_insert_at(

@@ -43,6 +43,40 @@ def insertion_points(base: Mapping[str, Any], rules: Rules) -> list[InsertionPoi
     ]
 
 
+def refusing_default(base: Mapping[str, Any], rules: Rules, packet: verdicts.Packet) -> InsertionPoint | None:
+    """Return the place before the default drop that refuses a packet, or None if another rule decides.
+
+    Unlike ``insertion_points``, this includes the final drops of zones, which only some packets enter.
+    """
+    places = insertion_points(base, rules)
+    for chain in reachable_chains(rules, base["name"]):
+        if not (_is_explicit_drop(rules, chain) or _only_refuses(rules, chain)) and (
+            found := _find_default_drop(rules, chain, False, verdicts.MAX_JUMPS)
+        ):
+            places.append(_insertion_point(rules, *found))
+    opened = {chain: [*own] for chain, own in rules.items()}
+    for place in places:
+        accept = {"handle": None, "expr": [*filter(None, [place.only]), {"accept": None}], "place": place}
+        opened.setdefault(place.chain, []).insert(index_of(opened, place), accept)
+    verdict = verdicts.predict_verdict(lambda name: opened.get(name, ()), base, packet, skip_undecidable=True)
+    return (verdict.rule or {}).get("place")
+
+
+def index_of(rules: Rules, place: InsertionPoint) -> int:
+    """Return how many rules of its chain come before a place."""
+    handles = [rule["handle"] for rule in rules.get(place.chain, ())]
+    return len(handles) if place.before is None else handles.index(place.before)
+
+
+def reachable_chains(rules: Rules, start: str) -> list[str]:
+    """Return a chain and all chains that it leads to."""
+    found = [start]
+    for chain in found:
+        targets = {target: None for rule in rules.get(chain, ()) for target in _jump_targets(rule)}
+        found.extend([target for target in targets if target not in found])
+    return found
+
+
 def _find_default_drop(rules: Rules, chain: str, ends_in_drop: bool, jumps: int) -> tuple[str, int] | None:
     """Return the chain and the index of the default drop.
 
@@ -60,6 +94,9 @@ def _find_default_drop(rules: Rules, chain: str, ends_in_drop: bool, jumps: int)
         falls_through = ends_in_drop and "goto" in action
         inner = _find_default_drop(rules, target, falls_through, jumps - 1) if target else None
         if inner is not None and not _is_explicit_drop(rules, target):
+            if _only_refuses(rules, target) and _has_multiple_callers(rules, target, chain):
+                # Explicit rules may use that chain too, as they use Shorewall's ``reject``.
+                return chain, _drop_preamble_index(rules, chain, last)
             return inner
     return (chain, _drop_preamble_index(rules, chain, end)) if ends_in_drop or refusal else None
 
@@ -67,6 +104,15 @@ def _find_default_drop(rules: Rules, chain: str, ends_in_drop: bool, jumps: int)
 def _is_explicit_drop(rules: Rules, chain: str) -> bool:
     """Return whether a chain's final drop is a decision: it ends a list of packets that may return."""
     return chain == DOCKER_USER or any(map(_has_return_statement, rules.get(chain, ())))
+
+
+def _only_refuses(rules: Rules, chain: str) -> bool:
+    """Return whether a chain only chooses how to refuse. It may also drop some packets, like multicast."""
+    deciding = [rule for rule in rules.get(chain, ()) if not _has_no_verdict(rules, rule, verdicts.MAX_JUMPS)]
+    last_parts = (verdicts.significant_rule_parts(rule)[-1] for rule in deciding)
+    return all(map(verdicts.is_drop_or_reject, last_parts)) and (
+        len(deciding) == 1 or any(map(_only_picks_reject_type, deciding[:-1]))
+    )
 
 
 def _drop_preamble_index(rules: Rules, chain: str, end: int) -> int:
@@ -135,7 +181,7 @@ def _unconditional_action(rule: Rule) -> Part:
 
 def _matches_all_new_connections(part: Part) -> bool:
     tested = verdicts.matched_packet_field(part)
-    if tested == "meta iifname":
+    if tested in verdicts.INTERFACES:
         return bool(part["match"]["op"] == "!=" and part["match"]["right"] == "lo")
     return tested == "ct state" and verdicts.certainly_matches(part["match"], {tested: "new"})
 

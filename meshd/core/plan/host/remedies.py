@@ -1,11 +1,11 @@
 """The commands that let containers through a firewall that meshd cannot or may not change."""
 
 import shlex
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from meshd import shell
-from meshd.core.plan.host.verdicts import Rule
+from meshd.core.plan.host.verdicts import Rule, matched_packet_field
 from meshd.core.plan.names import BRIDGE, NAME_PORT, NAME_SERVERS
 from meshd.core.plan.objects import ForeignChain
 
@@ -22,6 +22,7 @@ _HOST_TO_TRUSTED = " && ".join(
     )
 )
 """The commands for a firewalld policy that lets the host itself send to the trusted zone."""
+IPTABLES_TABLES = ("filter", "raw", "mangle", "nat", "security")
 SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
 """The name server's address by nft family."""
 
@@ -38,7 +39,7 @@ class SuggestedAcceptRule(NamedTuple):
     dnat: bool = False  # match only connections whose destination was translated
     mark: int = 0  # match only packets with this bit in their mark
     prepend: bool = True  # for ufw: put the rule before the operator's rules
-    name_table: bool = False  # for iptables: pass -t, so that it also serves the tables raw and mangle
+    after: int = 0  # for iptables and nft: how many rules of the chain stay in front of this one
 
 
 class FirewallFixCommands(NamedTuple):
@@ -54,24 +55,42 @@ class FirewallFixCommands(NamedTuple):
         return " && ".join(self.commands)
 
 
-def remedy_for_chain(
-    chain: ForeignChain, table_chains: Iterable[str], hook: str, allow: SuggestedAcceptRule
-) -> FirewallFixCommands:
-    """Choose the program that manages a base chain, and return its commands for an accept rule.
+def is_iptables_table(
+    family: str, name: str, bases: Sequence[Mapping[str, Any]], rules: Sequence[Rule]
+) -> bool:
+    """Return whether a table belongs to iptables-nft, ebtables-nft or arptables-nft.
 
-    ``table_chains`` names all chains of the same table, which reveal whether ufw manages it.
+    Those programs save a rule that nft has added without the conditions that they cannot parse. They use only
+    fixed tables and base chains, but the other chains can have any name. A ruleset that was translated to nft
+    keeps those names, and is known by statements for which iptables would use an extension.
     """
+    if family not in ("ip", "ip6", "bridge", "arp") or name not in IPTABLES_TABLES:
+        return False
+    if any(base["name"] != base["hook"].upper() for base in bases):
+        return False
+    parts = [part for rule in rules for part in rule["expr"]]
+    return any("xt" in part for part in parts) or not any(
+        part.keys() & {"vmap", "reject", "log"} or matched_packet_field(part).startswith("ct ")
+        for part in parts
+    )
+
+
+def remedy_for_chain(
+    chain: ForeignChain, hook: str, allow: SuggestedAcceptRule, *, iptables: bool, ufw: bool
+) -> FirewallFixCommands:
+    """Return the commands for an accept rule, for the program that manages the chain."""
     if chain.table == FIREWALLD:
         return FirewallFixCommands(FIREWALLD, FIREWALLD, _firewalld_commands(hook, allow))
-    if any(name.startswith("ufw") for name in table_chains):
+    if ufw:
         return FirewallFixCommands("ufw", "ufw", _ufw_commands(hook, allow))
-    return accept_rule_commands(chain, allow)
+    return accept_rule_commands(chain, allow, iptables=iptables)
 
 
-def accept_rule_commands(chain: ForeignChain, allow: SuggestedAcceptRule) -> FirewallFixCommands:
-    """Return the iptables or nft commands that insert an accept rule at the start of a chain."""
-    tables = ("filter", "raw", "mangle") if allow.name_table else ("filter",)
-    if chain.family in ("ip", "ip6") and chain.table in tables and chain.chain.isupper():
+def accept_rule_commands(
+    chain: ForeignChain, allow: SuggestedAcceptRule, *, iptables: bool
+) -> FirewallFixCommands:
+    """Return the iptables or nft commands that insert an accept rule into a chain."""
+    if iptables:
         program = f"{chain.family}tables"
         return FirewallFixCommands(program, f"chain {chain}", _iptables_commands(program, chain, allow))
     return FirewallFixCommands("nft", f"chain {chain}", [_nft_command(chain, allow)])
@@ -167,8 +186,10 @@ def _ufw_commands(hook: str, allow: SuggestedAcceptRule) -> list[str]:
 
 
 def _iptables_commands(program: str, chain: ForeignChain, allow: SuggestedAcceptRule) -> list[str]:
-    words = [program, "-t", chain.table] if allow.name_table else [program]
+    words = [program, "-t", chain.table] if chain.table != "filter" else [program]
     words += ["-I", chain.chain]
+    if allow.after:
+        words.append(str(allow.after + 1))
     if allow.in_device:
         words += ["-i", _iptables_device_pattern(allow.in_device)]
     if allow.out_device:
@@ -184,7 +205,7 @@ def _iptables_commands(program: str, chain: ForeignChain, allow: SuggestedAccept
 
 
 def _nft_command(chain: ForeignChain, allow: SuggestedAcceptRule) -> str:
-    rule = f"insert rule {chain}"
+    rule = f"add rule {chain} index {allow.after - 1}" if allow.after else f"insert rule {chain}"
     if allow.in_device:
         rule += f' iifname "{allow.in_device}"'
     if allow.out_device:

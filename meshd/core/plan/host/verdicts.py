@@ -214,6 +214,8 @@ def _packet_field_name(expression: object) -> str:
             return "ct original proto-dst"
         case {"fib": {"result": "oif" | "check", "flags": [*flags]}} if "saddr" in flags:
             return " . ".join(["fib saddr", *(key for key in ("mark", "iif") if key in flags)])
+        case {"fib": {"result": "type", "flags": ["daddr"]}}:
+            return "fib daddr type"
         case {"payload": {"protocol": protocol, "field": field}}:
             return f"{protocol} {field}"
     return ""

@@ -1,18 +1,16 @@
 """Describes a firewall rule that stops the probes, with a command that lets them pass. No I/O."""
 
-import re
 from collections.abc import Iterable, Iterator
-from itertools import product
 
 from meshd import shell
+from meshd.core.plan.host import remedies
 from meshd.core.state import kubeservices
 from meshd.features.diagnose.checks import ownrules
 from meshd.features.diagnose.checks.legs import LegEvidence, TrafficToAccept
 from meshd.features.diagnose.facts import Rule, Seen
 from meshd.features.diagnose.faults import Cause, Fault, FaultLocation
 
-IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
-IPTABLES_TABLES = {*product(("ip", "ip6"), ("filter", "raw", "mangle", "nat", "security"))}
+_HOOKS = ("prerouting", "input", "forward", "output", "postrouting")
 
 
 def dropping_rule_faults(
@@ -114,6 +112,13 @@ def _kube_proxy_fault(place: FaultLocation, what: str) -> Fault:
     return Fault(Cause.BACKENDS, f"kube-proxy on {place} {what}", place.host, remedy)
 
 
+def _is_iptables(rule: Rule) -> bool:
+    """Return whether iptables-nft manages a rule. Hosts up to 0.2.2587 do not say, so only the names tell."""
+    if rule.iptables is not None:
+        return rule.iptables
+    return rule.chain not in _HOOKS and remedies.is_iptables_table(rule.family, rule.table, (), ())
+
+
 def _accept_rule_command(rule: Rule | None, traffic: TrafficToAccept) -> str:
     """Return a command that accepts ``traffic`` at the start of ``rule``'s chain, or "" if there is none."""
     # Suggest no command for firewalld's nftables table, because firewalld may lock it against other programs.
@@ -125,11 +130,14 @@ def _accept_rule_command(rule: Rule | None, traffic: TrafficToAccept) -> str:
             for each in (traffic._replace(with_dns=False), TrafficToAccept.dns())
         )
     program = rule.family if rule.family.endswith("-legacy") else ""
-    if (rule.family, rule.table) in IPTABLES_TABLES and IPTABLES_CHAIN.fullmatch(rule.chain):
-        program = f"{rule.family}tables"  # a rule added with nft could make the table unreadable for iptables
+    if _is_iptables(rule):
+        if rule.family not in ("ip", "ip6"):
+            return ""  # ebtables and arptables have other options, and would misread a rule from nft
+        program = f"{rule.family}tables"
     if program:
         head = shell.quote_command(program, "-t", rule.table, "-I", rule.chain)
-        return f"{head} {traffic.iptables} -j ACCEPT"
+        matches = filter(None, (traffic.iptables, traffic.iptables_also))
+        return " && ".join(f"{head} {match} -j ACCEPT" for match in matches)
     return shell.quote_command(
         "nft", f"insert rule {rule.family} {rule.table} {rule.chain} {traffic.nft} accept"
     )

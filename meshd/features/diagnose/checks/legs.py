@@ -33,6 +33,7 @@ class TrafficToAccept(NamedTuple):
     label: str
     nft: str = ""  # an nft expression that matches the packets; "" if no command can be suggested
     iptables: str = ""  # the same match, as iptables arguments
+    iptables_also: str = ""  # a second iptables rule, for packets that one cannot describe
     with_dns: bool = False  # a chain whose policy drops these packets must also accept the container's DNS
 
     @classmethod
@@ -71,7 +72,8 @@ class TrafficToAccept(NamedTuple):
         """Describe ARP or, for an IPv6 address, neighbour discovery."""
         if ":" in address:
             nft = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
-            return cls("neighbour discovery", nft, "-p ipv6-icmp")
+            icmp = "-p ipv6-icmp --icmpv6-type neighbour"
+            return cls("neighbour discovery", nft, f"{icmp}-solicitation", f"{icmp}-advertisement")
         return cls("ARP", "arp operation { request, reply }")
 
 

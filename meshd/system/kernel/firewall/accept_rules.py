@@ -9,14 +9,18 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
+from meshd.core.plan import names
 from meshd.core.plan.changes.kinds import NFT, Named
 from meshd.core.plan.host import accept_rules
 from meshd.core.plan.host.accept_rules import Hook, InsertedRule
 from meshd.core.plan.objects import BlockingChainFinding, Finding, ForeignChain
 from meshd.errors import KernelError
 from meshd.system.kernel import interfaces
-from meshd.system.kernel.firewall import blockers, foreign, nfttool
+from meshd.system.kernel.firewall import blockers, extensions, foreign, nftelements, nfttool
+from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
+
+NFTA_RULE_CHAIN, NFTA_RULE_POSITION, NFTA_RULE_USERDATA = 2, 6, 7
 
 WHY_SHUT = "that chain drops traffic forwarded for meshd's networks"
 WHY_MISPLACED = "they are not directly before the chain's default drop"
@@ -36,6 +40,7 @@ class _ChainRuleDiff(NamedTuple):
     chain: ForeignChain
     have: dict[int, InsertedRule]  # by handle
     want: list[InsertedRule]
+    is_iptables: bool
 
     @property
     def is_up_to_date(self) -> bool:
@@ -84,11 +89,11 @@ class AcceptRuleManager:
         self._wanted[hook] = wanted
         firewalls = self.firewalls()
         refused = dict[ForeignChain, KernelError]()
-        differences = list(self._compare_base_chains(firewalls, hook, refused))
+        differences = list(self._compare_base_chains(firewalls, hook))
         pending = [each for each in differences if not each.is_up_to_date]
         if pending and self._generation() != firewalls.generation:
             # A table that was reloaded meanwhile uses the same handles for other rules. Read it once more.
-            differences = list(self._compare_base_chains(self.firewalls(), hook, refused))
+            differences = list(self._compare_base_chains(self.firewalls(), hook))
             pending = [each for each in differences if not each.is_up_to_date]
         done = []
         for each in pending:
@@ -129,10 +134,9 @@ class AcceptRuleManager:
         Raises KernelError.
         """
         firewalls = self.firewalls()
-        blocked = dict[ForeignChain, KernelError]()
         missing = list[Finding]()
         stale = list[Finding]()
-        for each in self._compare_base_chains(firewalls, "forward", blocked):
+        for each in self._compare_base_chains(firewalls, "forward"):
             if each.want and not each.is_up_to_date:
                 why = WHY_MISPLACED if each.have else WHY_SHUT
                 refused = self.blocked["forward"].get(each.chain)
@@ -142,8 +146,7 @@ class AcceptRuleManager:
                 )
             elif not each.is_up_to_date:
                 stale.append(Finding(*rules_display_name(each.chain), WHY_NEEDLESS))
-        if self._wanted.get("forward"):
-            blocked |= blockers.blocking_forward_chains(firewalls)
+        blocked = blockers.blocking_forward_chains(firewalls) if self._wanted.get("forward") else {}
         for chain, error in blocked.items():
             missing.append(
                 BlockingChainFinding(*rules_display_name(chain), error.what, error.remedy, chain.family)
@@ -157,9 +160,9 @@ class AcceptRuleManager:
         return "" if each.have else "restored" if each.chain in self._opened else "added"
 
     def _compare_base_chains(
-        self, firewalls: foreign.ForeignTablesSnapshot, hook: Hook, refused: dict[ForeignChain, KernelError]
+        self, firewalls: foreign.ForeignTablesSnapshot, hook: Hook
     ) -> Iterator[_ChainRuleDiff]:
-        """Compare each base chain on a hook with its plan. Chains that have no plan go into ``refused``."""
+        """Compare each base chain on a hook with its plan."""
         devices = [*interfaces.names_by_ifindex().values()]
         for table, bases in firewalls.on(hook).items():
             if table.is_owned:
@@ -169,35 +172,33 @@ class AcceptRuleManager:
             )
             found = []
             for base in bases:
-                wanted = self._wanted.get(hook)
-                plan = (
-                    accept_rules.plan_accept_rules(base, table.chains, devices, self.relay_device)
-                    if wanted
-                    else None
-                )
-                if plan is not None and plan.shared:
-                    refused[foreign.chain_of(base)] = blockers.shared_chain_error(plan.shared)
-                want = plan.additions if plan is not None else []
+                want = []
+                if self._wanted.get(hook):
+                    want = accept_rules.plan_accept_rules(
+                        base, table.chains, devices, self.relay_device, table.restricted_versions
+                    )
                 chains = {base["name"], *(each.chain for each in want)}
                 own = {handle: have.pop(handle) for handle, each in [*have.items()] if each.chain in chains}
-                found.append(_ChainRuleDiff(foreign.chain_of(base), own, want))
+                found.append(_ChainRuleDiff(foreign.chain_of(base), own, want, table.is_iptables))
             # Rules in any other chain, such as DOCKER-USER, are removed along with the first chain's change.
             found[0].have.update(have)
             yield from found
 
     def _replace_chain_rules(self, hook: Hook, each: _ChainRuleDiff) -> None:
-        """Replace meshd's rules for one base chain, in one transaction. Raises KernelError."""
+        """Replace meshd's rules for one base chain. Raises KernelError."""
+        comment = accept_rules.ownership_comment(hook, self._table)
+        extended = [new for new in each.want if each.is_iptables and accept_rules.REPLIES in new.parts]
         table = {"family": each.chain.family, "table": each.chain.table}
         commands: list[dict[str, Any]] = [
             {"delete": {"rule": {**table, "chain": old.chain, "handle": handle}}}
             for handle, old in each.have.items()
         ]
-        for new in each.want:
+        for new in (new for new in each.want if new not in extended):
             *matches, verdict = new.parts
             rule = {
                 **table,
                 "chain": new.chain,
-                "comment": accept_rules.ownership_comment(hook, self._table),
+                "comment": comment,
                 "expr": [*matches, {"counter": None}, verdict],
             }
             at_end = new.before is None
@@ -206,3 +207,21 @@ class AcceptRuleManager:
             )
         script = json.dumps({"nftables": commands})
         nfttool.run(self._own_events, ["-j", "-f", "-"], script, about=f"chain {each.chain} was not changed")
+        for new in extended:
+            _insert_iptables_reply_rule(each.chain, new, comment)
+
+
+def _insert_iptables_reply_rule(base: ForeignChain, new: InsertedRule, comment: str) -> None:
+    """Accept containers' replies with iptables' extension, because it cannot read nft's ``ct`` expression."""
+    body = frames.pack_string(foreign.NFTA_RULE_TABLE, base.table)
+    body += frames.pack_string(NFTA_RULE_CHAIN, new.chain)
+    body += frames.pack_nested(foreign.NFTA_RULE_EXPRESSIONS, extensions.pack_accept_replies(names.BRIDGE))
+    body += frames.pack_attribute(NFTA_RULE_USERDATA, bytes((0, len(comment) + 1)) + comment.encode() + b"\0")
+    if new.before is not None:
+        body += frames.pack_attribute(NFTA_RULE_POSITION, new.before.to_bytes(8))
+    flags = frames.CREATE | (frames.APPEND if new.before is None else 0)
+    request = nftelements.pack_request(foreign.NFT_MSG_NEWRULE, base.family, body, flags)
+    about = f"chain {base} did not take the rule for containers' replies"
+    with netlink.connect(about, netlink.NETLINK_NETFILTER) as link:
+        for error in link.send_transaction([request], nftelements.batch_begin_message(), nftelements.END):
+            raise KernelError(about, errno=error.errno, words=error.words)

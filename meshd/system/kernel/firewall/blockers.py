@@ -7,7 +7,8 @@ import errno
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from meshd.core.plan.host import accept_rules, remedies, verdicts
+from meshd.core.plan.host import accept_rules, defaultdrop, outbound, remedies, verdicts
+from meshd.core.plan.host.accept_rules import BRIDGES
 from meshd.core.plan.host.remedies import SERVERS
 from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.core.plan.names import BRIDGE, NAME_PORT
@@ -20,13 +21,19 @@ OWNED = f"{DROPS_OUTBOUND}, and only the program that owns its table can edit it
 LASTING_FIX = "(for a fix that survives a reboot, see docs/operation/firewalls.md#iptables-legacy)"
 LEGACY = (
     "that chain drops traffic forwarded for meshd's networks, and meshd does not modify tables of that type "
-    f"{LASTING_FIX}"
+    f"{LASTING_FIX}; the commands let containers out even if this host's outgoing traffic is restricted"
 )
+RESTRICTED = (
+    "that firewall restricts this host's outgoing traffic, so meshd does not let containers out "
+    "(see docs/operation/firewalls.md#outgoing-traffic)"
+)
+UNLIFTED = "meshd does not lift the default drop in chain {}, because other rules lead there"
+DROPS_ANSWERS = "it drops this host's packets to containers, including the answers to their DNS queries"
 DROPS_QUERIES = "drops containers' DNS queries to this host"
 
 
 def blocking_forward_chains(firewalls: foreign.ForeignTablesSnapshot) -> dict[ForeignChain, KernelError]:
-    """Return the forward chains that drop meshd's packets and that it cannot open. Raises KernelError."""
+    """Return the chains that drop containers' traffic and that meshd does not open. Raises KernelError."""
     found = {}
     for table, bases in firewalls.on("forward").items():
         for base in bases:
@@ -35,18 +42,16 @@ def blocking_forward_chains(firewalls: foreign.ForeignTablesSnapshot) -> dict[Fo
             blocker = _find_outbound_blocker(table, base) if judged else None
             if blocker and (table.is_owned or _is_zone_target(blocker.rule)):
                 found[blocker.chain] = _outbound_blocked_error(blocker)
+            elif not table.is_owned and (error := _remaining_default_error(table, base)):
+                found[foreign.chain_of(base)] = error
+    for table, bases in firewalls.on("output").items():
+        for base in bases if table.restricted_versions else ():
+            if error := _dropped_answers_error(table, base):
+                found[foreign.chain_of(base)] = error
     for closed in legacy.blocking_forward_chains():
         chain = ForeignChain(closed.command, legacy.TABLE, "FORWARD")
         found[chain] = KernelError(LEGACY, remedy=remedies.iptables_accept_forwarded(*closed))
     return found
-
-
-def shared_chain_error(chain: str) -> KernelError:
-    """Return the error for a default drop in a chain that several rules lead into."""
-    return KernelError(
-        f"its default drop is in chain {chain}, which other rules use too, so an accept rule there could "
-        f"open more than forwarding; accept forwarded packets from and to {BRIDGE}* before the jump"
-    )
 
 
 def dns_blocking_chains(
@@ -98,6 +103,76 @@ def _find_outbound_blocker(table: foreign.Table, base: dict[str, Any]) -> checke
         traffic = sender.traffic("forward")._replace(out_devices=uplinks)
         if sender.outbound and (blocker := checker.blocker_for_chain(table, base, traffic)):
             return blocker
+    return None
+
+
+def _remaining_default_error(table: foreign.Table, base: dict[str, Any]) -> KernelError | None:
+    """Report a default drop that keeps containers from the internet, unless the operator has decided that."""
+    rules = accept_rules.without_meshd_rules(table.chains)
+    lifted = [place for place in defaultdrop.insertion_points(base, rules) if not place.shared]
+    senders, uplinks = foreign.bridges_and_uplinks()
+    problem = ""
+    commands = []
+    for sender in senders:
+        traffic = sender.traffic("forward")
+        device = foreign.internet_device(traffic.version) or next(iter(uplinks), "")
+        if not (device and sender.outbound and base["family"] in ("inet", sender.family)):
+            continue
+        (call,) = traffic._replace(
+            out_devices=[device], destination=outbound.INTERNET[traffic.version]
+        ).packets()
+        place = defaultdrop.refusing_default(base, rules, call)
+        restricted = traffic.version in table.restricted_versions
+        if place is None or (place in lifted and not restricted):
+            continue
+        if accept_rules.operator_admits_containers(base, rules, call):
+            continue
+        problem = RESTRICTED if restricted else UNLIFTED.format(place.chain)
+        problem += f"; the command lets containers call any address through {device}"
+        commands.append(_open_default_command(table, place, base, BRIDGES, device))
+        for source in (device, BRIDGES):
+            (inward,) = RequiredTraffic(
+                "forward", traffic.version, in_devices=[source], out_devices=[BRIDGES]
+            ).packets()
+            if (place := defaultdrop.refusing_default(base, rules, inward)) and place not in lifted:
+                commands.append(_open_default_command(table, place, base, source, BRIDGES))
+                problem += ", and lets traffic into their networks" * (source == device)
+    return KernelError(problem, remedy=" && ".join(dict.fromkeys(commands))) if problem else None
+
+
+def _open_default_command(
+    table: foreign.Table, place: defaultdrop.InsertionPoint, base: dict[str, Any], source: str, target: str
+) -> str:
+    """Return the command that accepts the packets between two interfaces, behind all explicit rules."""
+    after = defaultdrop.index_of(accept_rules.without_meshd_rules(table.chains), place)
+    allow = remedies.SuggestedAcceptRule(source, target, prepend=False, after=after)
+    chain = ForeignChain(base["family"], base["table"], place.chain)
+    return remedies.remedy_for_chain(
+        chain, "forward", allow, iptables=table.is_iptables, ufw=table.is_ufw
+    ).command
+
+
+def _dropped_answers_error(table: foreign.Table, base: dict[str, Any]) -> KernelError | None:
+    """Report an output chain that certainly drops the name server's answers, like wg-quick's kill switch."""
+    rules = accept_rules.without_meshd_rules(table.chains)
+    for sender in foreign.bridges_and_uplinks()[0]:
+        answer = sender.traffic("output")._replace(
+            in_devices=(),
+            out_devices=[sender.bridge],
+            protocol="udp",
+            source=SERVERS[sender.family],
+            destination=sender.address,
+            state="established",
+            other_fields=outbound.ORDINARY,
+        )
+        (packet,) = answer.packets()
+        verdict = verdicts.predict_verdict(
+            lambda name: rules.get(name, ()), base, packet, skip_undecidable=False
+        )
+        if base["family"] in ("inet", sender.family) and not verdict.accepted:
+            blocker = checker.TrafficBlockingChain(answer, table, base, verdict.rule)
+            remedy = blocker.remedy(remedies.SuggestedAcceptRule(out_device=BRIDGES))
+            return KernelError(DROPS_ANSWERS, remedy=remedy.command)
     return None
 
 

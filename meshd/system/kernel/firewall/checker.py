@@ -27,7 +27,11 @@ class TrafficBlockingChain(NamedTuple):
 
     def remedy(self, allow: remedies.SuggestedAcceptRule) -> remedies.FirewallFixCommands:
         """Return the commands that add an accept rule, for the program that manages the chain."""
-        return remedies.remedy_for_chain(self.chain, self.table.names, self.traffic.hook, allow)
+        # A rule in the base chain itself may come before all of ufw's.
+        ufw = self.table.is_ufw and (self.rule is None or self.rule["chain"] != self.base["name"])
+        return remedies.remedy_for_chain(
+            self.chain, self.traffic.hook, allow, iptables=self.table.is_iptables, ufw=ufw
+        )
 
 
 def find_blocking_chains(

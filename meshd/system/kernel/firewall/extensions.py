@@ -1,25 +1,33 @@
-"""Reads the settings of iptables extensions, of which nft's JSON listing shows only the name.
+"""Reads the settings of iptables extensions, of which nft's JSON listing shows only the name, and writes one.
 
-Layouts: linux/netfilter/nf_tables_compat.h, xt_comment.h, xt_conntrack.h (revisions 2 and 3),
+Layouts: linux/netfilter/nf_tables_compat.h, xt_addrtype.h, xt_comment.h, xt_conntrack.h (revisions 2 and 3),
 xt_multiport.h (revision 1), xt_rpfilter.h.
 """
 
 import struct
 from typing import Any
 
-from meshd.core.plan.host import verdicts
+from meshd.core.plan.host import accept_rules, verdicts
 from meshd.system.kernel.netlink import frames
 
 NFTA_EXPR_NAME, NFTA_EXPR_DATA = 1, 2
-NFTA_MATCH_NAME, NFTA_MATCH_INFO = 1, 3
-XT_CONNTRACK_STATE, XT_CONNTRACK_STATE_ALIAS = 1, 1 << 13
+NFTA_MATCH_NAME, NFTA_MATCH_REV, NFTA_MATCH_INFO = 1, 2, 3
+XT_CONNTRACK_STATE, XT_CONNTRACK_DIRECTION, XT_CONNTRACK_STATE_ALIAS = 1, 1 << 12, 1 << 13
+XT_ADDRTYPE_LOCAL, XT_ADDRTYPE_INVERT_DEST = 4, 2
 XT_RPFILTER_LOOSE, XT_RPFILTER_VALID_MARK, XT_RPFILTER_ACCEPT_LOCAL, XT_RPFILTER_INVERT = 1, 2, 4, 8
 XT_MULTIPORT_DESTINATION = 1
 STATES = {"invalid": 1, "established": 2, "related": 4, "new": 8, "untracked": 256}
 
 _CONNTRACK = struct.Struct("=146xHHH")  # match_flags, invert_flags, state_mask
 _MULTIPORT = struct.Struct("=BB15H15s?")  # flags, count, ports, whether each port starts a range, invert
-_READ = ("comment", "conntrack", "multiport", "rpfilter")
+_READ = ("addrtype", "comment", "conntrack", "multiport", "rpfilter")
+_CTDIR_REPLY = _CONNTRACK.pack(XT_CONNTRACK_DIRECTION, XT_CONNTRACK_DIRECTION, 0).ljust(168, b"\0")
+_NOT_LOCAL = {"op": "!=", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
+_FIXED_FORMS = {
+    ("conntrack", _CTDIR_REPLY): accept_rules.REPLIES,
+    ("addrtype", struct.pack("=HHI", 0, XT_ADDRTYPE_LOCAL, XT_ADDRTYPE_INVERT_DEST)): {"match": _NOT_LOCAL},
+}
+"""nft's form of ``--ctdir REPLY``, and of ``! --dst-type LOCAL``, which wg-quick's kill switch has."""
 
 
 def has_readable_extensions(rule: dict[str, Any]) -> bool:
@@ -41,8 +49,11 @@ def rewrite_as_nft(rule: dict[str, Any], expressions: bytes) -> None:
     if "comment" in settings:
         rule["comment"] = frames.parse_string(settings["comment"])
     for index, part in enumerate(rule["expr"]):
-        if verdicts.iptables_extension_name(part, "match") == "rpfilter" and settings.get("rpfilter"):
+        name = verdicts.iptables_extension_name(part, "match")
+        if name == "rpfilter" and settings.get("rpfilter"):
             rule["expr"][index] = _translate_rpfilter(settings["rpfilter"][0]) or part
+        elif name and rule["expr"].count(part) == 1:
+            rule["expr"][index] = _FIXED_FORMS.get((name, settings.get(name, b"")), part)
     places = [
         i
         for i, part in enumerate(rule["expr"])
@@ -57,6 +68,31 @@ def rewrite_as_nft(rule: dict[str, Any], expressions: bytes) -> None:
     ]
     if len(places) == 1 and (states := parse_conntrack_states(settings.get("conntrack", b""))) is not None:
         rule["expr"][places[0]] = {"match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": states}}
+
+
+def pack_accept_replies(device_prefix: str) -> bytes:
+    """Pack the expressions of ``-i PREFIX+ -m conntrack --ctdir REPLY -j ACCEPT``, which nft cannot write."""
+
+    def number(kind: int, value: int) -> bytes:
+        return frames.pack_attribute(kind, value.to_bytes(4))
+
+    expressions = {
+        "meta": number(1, 1) + number(2, 6),  # load NFT_META_IIFNAME into register 1
+        "cmp": number(1, 1)  # register 1 equals the prefix
+        + number(2, 0)
+        + frames.pack_nested(3, frames.pack_attribute(1, device_prefix.encode())),
+        "match": frames.pack_string(NFTA_MATCH_NAME, "conntrack")
+        + number(NFTA_MATCH_REV, 3)
+        + frames.pack_attribute(NFTA_MATCH_INFO, _CTDIR_REPLY),
+        "counter": b"",
+        "immediate": number(1, 0) + frames.pack_nested(2, frames.pack_nested(2, number(1, 1))),  # NF_ACCEPT
+    }
+    return b"".join(
+        frames.pack_nested(
+            1, frames.pack_string(NFTA_EXPR_NAME, name) + frames.pack_nested(NFTA_EXPR_DATA, data)
+        )
+        for name, data in expressions.items()
+    )
 
 
 def parse_conntrack_states(info: bytes) -> list[str] | None:

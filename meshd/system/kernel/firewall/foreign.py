@@ -7,6 +7,7 @@ import ipaddress
 from typing import Any, NamedTuple
 
 from meshd.core.plan import names
+from meshd.core.plan.host import accept_rules, outbound, remedies
 from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.core.plan.objects import ForeignChain
 from meshd.errors import KernelError
@@ -15,7 +16,7 @@ from meshd.system.kernel.firewall import extensions, nftelements, nfttool
 from meshd.system.kernel.firewall.nftsocket import NFT_MSG_GETTABLE, NFTA_TABLE_NAME
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
-from meshd.system.kernel.rtnetlink import addresses
+from meshd.system.kernel.rtnetlink import addresses, hostroutes
 
 NFT_MSG_NEWRULE, NFT_MSG_GETRULE = 6, 7
 NFTA_TABLE_OWNER, NFTA_RULE_TABLE, NFTA_RULE_HANDLE, NFTA_RULE_EXPRESSIONS = 7, 1, 3, 4
@@ -56,20 +57,28 @@ def chain_of(listed: dict[str, Any]) -> ForeignChain:
 
 
 class Table:
-    """Another program's nftables table. ``names`` lists its chains, each of which is read at most once."""
+    """Another program's nftables table. Each of its chains is read at most once."""
 
-    def __init__(self, own_events: OwnEvents, family: str, name: str, chain_names: list[str]) -> None:
+    def __init__(self, own_events: OwnEvents, family: str, name: str, chains: list[dict[str, Any]]) -> None:
         self._own_events = own_events
         self._place = (family, name)
-        self.names = chain_names
+        self._bases = [chain for chain in chains if "hook" in chain]
+        self.is_ufw = any(chain["name"].startswith("ufw") for chain in chains)
+        self.is_iptables = False
         self.is_owned = has_owner_flag(family, name)
         self.chains: dict[str, list[dict[str, Any]]] = {}  # the rules that have been read, by chain
         # nft 1.0.6 cannot list a whole table that is locked, so each chain is read when its rules are needed.
         if not self.is_owned:
             rules = _rules_of(own_events, family, name)
+            self.is_iptables = remedies.is_iptables_table(family, name, self._bases, rules)
             self._decode_xt_extensions(rules)
             for rule in rules:
                 self.chains.setdefault(rule["chain"], []).append(rule)
+
+    @functools.cached_property
+    def restricted_versions(self) -> set[int]:
+        """The IP versions in which this table restricts the host's outgoing traffic."""
+        return outbound.restricted_versions(self._bases, accept_rules.without_meshd_rules(self.chains))
 
     def rules(self, chain: str) -> list[dict[str, Any]]:
         """Return the rules of a chain.
@@ -117,17 +126,18 @@ class ForeignTablesSnapshot:
                 and chain.get("type") != "nat"
                 and not names.is_our_table(chain["table"])
             ):
-                found.setdefault(self._table(chain["family"], chain["table"]), []).append(chain)
+                found.setdefault(self.table(chain["family"], chain["table"]), []).append(chain)
         return found
 
     @functools.cached_property
     def _chains(self) -> list[dict[str, Any]]:
         return [] if self.generation is None else list_nft_objects(self._own_events, "chain", "chains")
 
-    def _table(self, *place: str) -> Table:
+    def table(self, *place: str) -> Table:
+        """Return a table by its family and name."""
         family, name = place
         if (family, name) not in self._tables:
-            chains = [each["name"] for each in self._chains if (each["family"], each["table"]) == place]
+            chains = [each for each in self._chains if (each["family"], each["table"]) == place]
             self._tables[family, name] = Table(self._own_events, family, name, chains)
         return self._tables[family, name]
 
@@ -156,6 +166,18 @@ class BridgePacketSource(NamedTuple):
         return RequiredTraffic(
             hook, version, in_devices=[self.bridge], source=self.address, skip_undecidable=True
         )
+
+
+def internet_device(version: int) -> str:
+    """Return the interface that leads to the internet now, or "" if there is none. Raises KernelError."""
+    with netlink.connect(_ABOUT) as link:
+        (answer,) = link.get(
+            [hostroutes.pack_route_lookup(ipaddress.ip_address(outbound.INTERNET[version]).packed)]
+        )
+    if isinstance(answer, KernelError):
+        return ""
+    attrs = frames.parse_attributes(answer, frames.HEADER_BYTES + hostroutes.RTMSG.size)
+    return interfaces.name_of(frames.parse_uint(attrs.get(hostroutes.RTA_OIF)))
 
 
 def bridges_and_uplinks() -> tuple[list[BridgePacketSource], list[str]]:

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from meshd.core.plan.elements import PREFIX
+from meshd.core.plan.host.remedies import IPTABLES_TABLES
 from meshd.core.plan.names import MARK
 from meshd.errors import KernelError
 from meshd.model import text_ip
@@ -90,6 +91,7 @@ class Rule(NamedTuple):
     table: str
     chain: str
     handle: int
+    iptables: bool | None = None  # whether the table is iptables-nft's; None if that is unknown
 
     def describe(self, text: str) -> str:
         """Describe the rule or drop policy. ``text`` is the rule in nft syntax, or "" if unknown."""
@@ -199,7 +201,7 @@ class PacketTracer:
             text = self._rule_text(rule)
             if found := _CHANGES.search(_NO_STATEMENTS.sub("", text)):
                 changed = rule.describe(text)
-                changed_by = rule
+                changed_by = self._with_program(rule)
                 change = found[1].lower()
                 break
         drop = trail.drop
@@ -211,7 +213,7 @@ class PacketTracer:
         return FlowTrace(
             frozenset(trail.counts),
             drop.describe(drop_text) if drop else "",
-            drop,
+            self._with_program(drop) if drop else None,
             changed,
             changed_by,
             change,
@@ -266,9 +268,19 @@ class PacketTracer:
             parts.append("}")
         return "\n".join(parts) + "\n"
 
+    def _with_program(self, rule: Rule) -> Rule:
+        """Note whether iptables manages a rule's table, which decides the command that can change it."""
+        if rule.table not in IPTABLES_TABLES:
+            return rule
+        try:
+            table = foreign.ForeignTablesSnapshot(self._own_events, 0).table(rule.family, rule.table)
+        except KernelError:
+            return rule
+        return rule._replace(iptables=table.is_iptables)
+
     def _rule_text(self, rule: Rule) -> str:
         """Return a rule in nft syntax, or "" if it is a chain's policy or cannot be listed."""
-        family, table, chain, handle = rule
+        family, table, chain, handle, _ = rule
         if not handle:
             return ""
         try:
