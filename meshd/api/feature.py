@@ -21,6 +21,7 @@ from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.features.hosts.health import collect_alarms, health
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.networks import networks
+from meshd.features.services.ports import closed
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.eventlog import ClusterEventReporter
 from meshd.system.agent.hooks import Hooks
@@ -117,7 +118,7 @@ class ApiFeature(Feature):
         self.metrics_page = MetricsPage(self.served)
 
     def hooks(self) -> Iterator[Hooks]:
-        """Answer other hosts' requests for this host's diagnostic files."""
+        """Answer other hosts' requests for this host's diagnostic files and closed ports."""
         files = partial(
             report.local_diagnostic_files,
             self.cluster,
@@ -127,3 +128,4 @@ class ApiFeature(Feature):
             self.examiner,
         )
         yield Hooks(queries=[report.QUERY.make_handler(lambda _: files())])
+        yield Hooks(queries=[closed.QUERY.make_handler(partial(closed.find_local, self.cluster))])

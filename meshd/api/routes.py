@@ -12,6 +12,7 @@ from meshd.api import openapi, report
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape
 from meshd.assembly import FEATURES
+from meshd.features.services.ports import closed
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.events import Event, EventBus
 from meshd.system.http.exchange import NDJSON, Response
@@ -108,6 +109,7 @@ OWN_ROUTES = (
     Route("GET", "/v1/openapi.json", _get_openapi),
     Route("GET", "/v1/version", _get_version),
     Route("GET", "/v1/status", _get_status),
+    Route("GET", "/v1/closed-ports", closed.list_closed_ports, query=closed.FILTERS),
     Route("GET", "/v1/events", _list_events, query=(FOLLOW,)),
     Route("GET", "/v1/report", _get_report, query=(ALL_HOSTS,)),
 )

@@ -36,6 +36,19 @@ start_after_reinstall() {
   "$1" start meshd.service >/dev/null || true
 }
 
+# Restart a running daemon. $1 is systemctl, or the distribution's wrapper for it. Up to 0.2.2587, published ports
+# ignored the firewall's input rules, and the daemon reported no closed ports. After such a daemon, list them.
+restart_upgraded() {
+  is_news=
+  if systemctl --quiet is-active meshd.service; then # otherwise meshctl could start it through its socket
+    meshctl -o json status 2>/dev/null | grep -q '"closed_ports"' || is_news=yes
+  fi
+  "$1" try-restart meshd.service >/dev/null && [ -n "$is_news" ] || return 0
+  closed=$(meshctl status -v 2>/dev/null | sed -n 's/^closed port: *//p')
+  [ -z "$closed" ] || printf '%s\n' "published ports now obey this host's firewall, so this upgrade affects these ports:" "$closed" |
+    sed 's/^/meshd: warning: /' >&2
+}
+
 # Stop all units, and warn if endpoints are still attached. $1 is systemctl, or the distribution's wrapper for it.
 stop_for_removal() {
   endpoints=$(find /sys/class/net -maxdepth 1 -name 'mh*' 2>/dev/null | wc -l)

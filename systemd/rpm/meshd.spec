@@ -56,7 +56,7 @@ rm -f /usr/sbin/meshd-purge
 %{python} -I -m compileall -qf /usr/lib/meshd
 configure_host
 if [ -d /run/systemd/system ]; then
-  start_after_reinstall systemctl || systemctl try-restart meshd.service || true
+  start_after_reinstall systemctl || restart_upgraded systemctl
 fi
 
 # $1 is 0 for an erase. An upgrade does not stop the daemon.

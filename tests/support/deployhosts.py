@@ -80,7 +80,7 @@ class Host:
             case ["compose", name]:
                 asked = query["hosts"].split(",") if query.get("hosts") else everyone
                 return {"hosts": [everyone[each]._survey(name) for each in sorted(asked)], "data": []}
-            case ["compose" | "networks" | "services"]:
+            case ["compose" | "networks" | "services" | "closed-ports"]:
                 return []
             case ["docker", "dns"]:
                 return {}

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from meshctl import closedports
 from meshctl.client import Client
 from meshctl.confirmation import offline_option
 from meshctl.errors import Failed, WrongUsage, os_error_text
@@ -89,6 +90,9 @@ def apply(
     result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body, offline=offline)[1]
     warn(*result["warnings"])
     invocation.emit(result, lambda: _change_lines(result))
+    services = {f"service {each['name']}" for each in result["changes"] if each["kind"] == "service"}
+    if services and not dry_run:
+        closedports.warn_about(invocation.client, services, all=1)
 
 
 def _printable(path: str) -> str:

@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from meshctl import batch, checkoptions
+from meshctl import batch, checkoptions, closedports
 from meshctl.commands import servicedrain
 from meshctl.confirmation import delete_and_warn, offline_option
 from meshctl.group import SuggestingGroup, combine_options, repeatable_option
@@ -119,6 +119,8 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
         invocation,
         body_noting_if_existed(response, f"service {response[1]['name']} already exists with these settings"),
     )
+    if wanted["published"]:
+        closedports.warn_about(invocation.client, service=response[1]["id"])
 
 
 @service.command("ls")
@@ -177,9 +179,10 @@ def update(invocation: Invocation, /, name: str, offline: str | None, **given: A
             "nothing to change: give --select, --port, --publish, --check, --https, --lan-address, "
             "--affinity or --spread"
         )
-    _print_service(
-        invocation, invocation.client.for_all_hosts().patch("services", name, body=changes, offline=offline)
-    )
+    updated = invocation.client.for_all_hosts().patch("services", name, body=changes, offline=offline)
+    _print_service(invocation, updated)
+    if changes.get("published") or changes.get("lan_addresses"):
+        closedports.warn_about(invocation.client, service=updated["id"])
 
 
 @service.command()

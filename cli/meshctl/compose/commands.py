@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from meshctl import dockercli
+from meshctl import closedports, dockercli
 from meshctl.client import Client
 from meshctl.compose import execute, logs, ps
 from meshctl.compose.checks import checks, mountclasses, renames
@@ -177,6 +177,8 @@ def _deploy(invocation: Invocation, group: hosts.Group, deployment: Deployment, 
         }
     group.disconnect()  # the workers' last lines come first
     invocation.emit({"project": name} | result, lambda: lines)
+    if not dry_run:
+        closedports.warn_about(invocation.client, project=name)
 
 
 def _up_on_this_host(
@@ -219,6 +221,7 @@ def _up_on_this_host(
         Rollout(client, command, made, options).run(remembered)
     said = _describe_result(project.name, me, made.starting())
     invocation.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])
+    closedports.warn_about(client, project=project.name)
 
 
 def _check_revision(client: Client, me: str, now: hosts.Source, given: Selection, options: UpOptions) -> None:

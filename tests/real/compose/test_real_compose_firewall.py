@@ -74,3 +74,20 @@ def test_a_firewall_for_ipv6_counts_only_for_networks_with_ipv6(folders):
         assert "firewall" not in origin(ALL)
     finally:
         origin("ip6tables-legacy -P FORWARD ACCEPT")
+
+
+@pytest.mark.parametrize(("command", "hosts"), [(UP, "host2"), (ALL, "host2"), (ALL, ["host1", "host2"])])
+def test_up_prints_the_command_that_opens_a_closed_port(folders, command, hosts):
+    """With two hosts, the port is a load-balanced service's."""
+    origin = folders[0] if command == ALL else folders[1]
+    write([origin], "compose.yaml", json.dumps({"services": {"web": WEB}}))
+    place([origin], web=hosts)
+    folders[1]("iptables -A INPUT -p tcp --dport 8080 -j REJECT")
+    try:
+        warning = r"port 8080/tcp of .*web.* is closed in the firewall of host2; to open it, run there: (.*)"
+        (remedy,) = re.findall(warning, origin(command))
+        folders[1](remedy)
+        folders[2](f"busybox wget -qO /dev/null {folders[1].host.address}:8080/sh")
+        assert "closed" not in origin(command)
+    finally:
+        folders[1]("iptables -F INPUT")

@@ -219,6 +219,42 @@ def test_accelerated_connections_pass_and_return_to_the_bridge(site: Site, firew
     all_works(site)
 
 
+@pytest.mark.parametrize("release", ["bookworm", "trixie"])
+def test_firewalld_the_printed_command_opens_a_closed_port_in_the_interfaces_zone(site: Site) -> None:
+    def answered(port: int, seconds: float = 0.5) -> list[bool]:
+        found = asked(site.lab.lan, *(("tcp", ip, port) for ip in (V4, V6)), seconds=seconds)
+        return [each in (LAN_V4, LAN_V6) for each in found]
+
+    def closed() -> dict[str, dict]:
+        return {each["ports"]: each for each in site.host.get("closed-ports")}
+
+    work = "firewall-cmd --permanent --zone=work"
+    start_firewalld(
+        site,
+        documented("firewall-cmd").replace("--add-port=7947/tcp", "--zone=work --add-port=7947/tcp"),
+        f"{work} --add-interface=eth0",
+        "firewall-cmd --permanent --add-port=8080/tcp  # the default zone has no say",
+        f"{work} --add-rich-rule 'rule port port=8081 protocol=tcp reject'",
+        f"{work} --add-rich-rule 'rule family=ipv4 source address=10.9.0.0/16 port port=8082 protocol=tcp accept'",
+        f"{work} --add-service=http",
+    )
+    published = (f"--publish={each}:80" for each in (8081, 8082, f"{V4}:8083", 80))
+    with server_in(attach(site.lab, site.host, "more", *published).ns, SERVER):
+        found = closed()
+        assert {ports: each["open_to_some"] for ports, each in found.items()} == {
+            "8080/udp": False,
+            **{f"{port}/tcp": port == 8082 for port in range(8080, 8084)},
+        }
+        wait_for("the open port", lambda: all(answered(80)), NOTICED_S)
+        for port in range(8080, 8084):
+            with promise("a printed command opens no other port"):
+                assert not any(answered(port))
+            site.system.sh(found[f"{port}/tcp"]["command"])
+            assert answered(port, 5) == [True, port != 8083]
+        site.system.sh("firewall-cmd --reload")
+        assert [*closed()] == ["8080/udp"]
+
+
 def test_firewalld_that_trusts_the_subnets_instead_of_the_bridges_raises_no_alert(site: Site) -> None:
     subnets = [subnet for network in site.host.get("networks") for subnet in network["subnets"]]
     start_firewalld(

@@ -55,7 +55,7 @@ class RuleOutcome(NamedTuple):
     trail: tuple[str, ...]  # the chains and the rules' comments on the way
 
 
-class _PacketState(NamedTuple):
+class PacketState(NamedTuple):
     """What is known about the packet on one way through the rules."""
 
     known: frozenset[tuple[str, int]]  # the values of named bytes
@@ -66,7 +66,7 @@ class _PacketState(NamedTuple):
         found = [dict(self.known).get(each) if isinstance(each, str) else each for each in cells]
         return None if None in found else bytes(each or 0 for each in found)
 
-    def assume_equal(self, cells: Sequence[Byte], value: bytes) -> "_PacketState | None":
+    def assume_equal(self, cells: Sequence[Byte], value: bytes) -> "PacketState | None":
         """Return the state in which some bytes have a value, or None if they cannot."""
         known = dict(self.known)
         for cell, byte in zip(cells, value, strict=True):
@@ -75,10 +75,10 @@ class _PacketState(NamedTuple):
         return self._replace(known=frozenset(known.items()))
 
 
-class _EvaluationBranch(NamedTuple):
+class EvaluationBranch(NamedTuple):
     """A way through the expressions of one rule."""
 
-    state: _PacketState
+    state: PacketState
     trail: tuple[str, ...]
     registers: Mapping[int, Byte] = {}  # by the byte's offset
     verdict: Verdict | None = None
@@ -87,20 +87,20 @@ class _EvaluationBranch(NamedTuple):
         """Return the bytes that start at a register."""
         return [self.registers.get(register_offset(register) + at) for at in range(size)]
 
-    def store(self, register: int, cells: Sequence[Byte]) -> "_EvaluationBranch":
+    def store(self, register: int, cells: Sequence[Byte]) -> "EvaluationBranch":
         """Write bytes to registers, and fill the last one with zeros."""
         padded = enumerate([*cells, *bytes(-len(cells) % 4)], register_offset(register))
         return self._replace(registers={**self.registers, **dict(padded)})
 
-    def ended(self, code: int = rawrules.CONTINUE) -> "_EvaluationBranch":
+    def ended(self, code: int = rawrules.CONTINUE) -> "EvaluationBranch":
         """End the rule, by default because it does not match."""
         return self._replace(verdict=Verdict(code))
 
-    def given(self, holds: bool | None) -> list["_EvaluationBranch"]:
+    def given(self, holds: bool | None) -> list["EvaluationBranch"]:
         """Return the ways after a condition. None means that it may or may not hold."""
         return [self] * (holds is not False) + [self.ended()] * (holds is not True)
 
-    def branches_if_equal(self, cells: Sequence[Byte], value: bytes) -> list["_EvaluationBranch"]:
+    def branches_if_equal(self, cells: Sequence[Byte], value: bytes) -> list["EvaluationBranch"]:
         """Return the ways after the condition that some bytes have a value."""
         if (state := self.state.assume_equal(cells, value)) is None:
             return [self.ended()]
@@ -109,28 +109,40 @@ class _EvaluationBranch(NamedTuple):
 
 def packet_outcomes(table: Table, chain: str, packet: Packet) -> list[RuleOutcome]:
     """Return all translations and refusals that a packet can meet from ``chain`` on. Raises KernelError."""
-    known = zip((*PROTOCOL, *PORT), struct.pack(">BH", packet.protocol, packet.port), strict=True)
-    walk = _RuleWalker(table, packet)
-    walk.chain(chain, _PacketState(frozenset(known if packet.protocol else ())), ())
+    walk = RuleWalker(table, packet)
+    walk.chain(chain, walk.first_state(), ())
     return walk.found
 
 
-class _RuleWalker:
+class RuleWalker:
+    """Follows one packet through a table."""
+
     def __init__(self, table: Table, packet: Packet) -> None:
         self._rules = functools.cache(table.rules)
         self._members = functools.cache(table.members)
         self._packet = packet
         self.found: list[RuleOutcome] = []
+        self.is_accepted = False  # whether a rule can accept the packet
+        self.reached: dict[str, int] = {}  # by chain, the index of the last rule that the packet has reached
 
-    def chain(self, name: str, start: _PacketState, trail: tuple[str, ...]) -> set[_PacketState]:
+    def first_state(self) -> PacketState:
+        """Return what is known about the packet before the first rule."""
+        packet = self._packet
+        known = zip((*PROTOCOL, *PORT), struct.pack(">BH", packet.protocol, packet.port), strict=True)
+        return PacketState(frozenset(known if packet.protocol else ()))
+
+    def chain(self, name: str, start: PacketState, trail: tuple[str, ...]) -> set[PacketState]:
         """Follow a chain, and return the states in which the packet can return from it."""
         states = {start}
-        returned = set[_PacketState]()
-        for rule in self._rules(name):
+        returned = set[PacketState]()
+        for index, rule in enumerate(self._rules(name)):
+            if not states:
+                break
+            self.reached[name] = index
             steps = [
                 each
                 for state in states
-                for each in self._evaluate_rule(rule, _EvaluationBranch(state, (*trail, name)))
+                for each in self._evaluate_rule(rule, EvaluationBranch(state, (*trail, name)))
             ]
             states = set()
             for step in steps:
@@ -143,6 +155,8 @@ class _RuleWalker:
                         returned |= self.chain(to, step.state, step.trail)
                     case rawrules.RETURN, _:
                         returned.add(step.state)
+                    case rawrules.ACCEPT, _:
+                        self.is_accepted = True
                     case rawrules.DROP, _:
                         self._record_outcome(step, b"")
             # A state that another one includes would only repeat its results, for fewer ports.
@@ -151,7 +165,7 @@ class _RuleWalker:
             }
         return states | returned
 
-    def _evaluate_rule(self, rule: Rule, step: _EvaluationBranch) -> Iterator[_EvaluationBranch]:
+    def _evaluate_rule(self, rule: Rule, step: EvaluationBranch) -> Iterator[EvaluationBranch]:
         if step.verdict or not rule:
             yield step
         elif isinstance(first := rule[0], Verdict):
@@ -163,14 +177,14 @@ class _RuleWalker:
                 yield from self._evaluate_rule(rule[1:], each)
 
     def _record_outcome(
-        self, step: _EvaluationBranch, address: bytes | None, new_port: bytes | None = b""
-    ) -> list[_EvaluationBranch]:
+        self, step: EvaluationBranch, address: bytes | None, new_port: bytes | None = b""
+    ) -> list[EvaluationBranch]:
         protocol, port = (int.from_bytes(step.state.read(each) or b"") for each in (PROTOCOL, PORT))
         target = (None, 0) if new_port is None else (address, int.from_bytes(new_port))
         self.found.append(RuleOutcome(protocol, port, *target, step.state.marked, step.trail))
         return []
 
-    def _evaluate_expression(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
+    def _evaluate_expression(self, part: Expression, step: EvaluationBranch) -> list[EvaluationBranch]:
         number = part.number
         match part.name:
             case "cmp":
@@ -194,7 +208,7 @@ class _RuleWalker:
                 return step._replace(registers={}).given(None)
         return [step]
 
-    def _evaluate_nat(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
+    def _evaluate_nat(self, part: Expression, step: EvaluationBranch) -> list[EvaluationBranch]:
         def single(field: str, size: int, default: bytes) -> bytes | None:
             ends = (part.number(each) for each in (field, f"last_{field}") if each in part.fields)
             values = {step.state.read(step.load(register, size)) for register in ends} or {default}
@@ -205,7 +219,7 @@ class _RuleWalker:
             return [step]
         return self._record_outcome(step, single("address", len(address), address), single("port", 2, b""))
 
-    def _loaded_register_bytes(self, part: Expression, step: _EvaluationBranch) -> Sequence[Byte]:
+    def _loaded_register_bytes(self, part: Expression, step: EvaluationBranch) -> Sequence[Byte]:
         """Return the bytes that an expression writes to its register."""
         packet = self._packet
         number = part.number
@@ -234,7 +248,7 @@ class _RuleWalker:
         before, after = HEADER_GAPS[len(self._packet.source)]
         return (*[None] * before, *PROTOCOL, *[None] * after, *self._packet.source, *self._packet.destination)
 
-    def _evaluate_extension(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
+    def _evaluate_extension(self, part: Expression, step: EvaluationBranch) -> list[EvaluationBranch]:
         info = part.fields.get("info", b"")
         holds = None
         match part.name:
@@ -266,7 +280,7 @@ class _RuleWalker:
                     return step.branches_if_equal(PORT, first.to_bytes(2))
         return step.given(holds)
 
-    def _evaluate_legacy_entry(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
+    def _evaluate_legacy_entry(self, part: Expression, step: EvaluationBranch) -> list[EvaluationBranch]:
         """Evaluate the addresses and the protocol of an iptables-legacy rule."""
         packet = self._packet
         inverted = part.number("inverted")
@@ -285,8 +299,8 @@ class _RuleWalker:
 
 
 def _evaluate_set_lookup(
-    part: Expression, step: _EvaluationBranch, members: Sequence[SetElement]
-) -> list[_EvaluationBranch]:
+    part: Expression, step: EvaluationBranch, members: Sequence[SetElement]
+) -> list[EvaluationBranch]:
     """Return the ways after a lookup in a set or map."""
     cells = step.load(part.number("sreg"), max((len(each.key) for each in members), default=0))
     key = step.state.read(cells)

@@ -55,6 +55,13 @@ def read() -> list[UplinkAddress]:
     return found
 
 
+def default_devices() -> set[str]:
+    """Return the names of the interfaces of the default routes. Raises KernelError."""
+    with netlink.connect("reading the host's uplinks") as link:
+        indexes = {_egress_ifindex(link, far) for far in _FAR.values()}
+    return {name for index, name in interfaces.names_by_ifindex().items() if index in indexes}
+
+
 def public_interfaces(link: netlink.Netlink) -> frozenset[str]:
     """Return the names of the interfaces that face the internet, without VPNs. Raises KernelError."""
     ips = defaultdict[int, list[bytes]](list)

@@ -13,7 +13,7 @@ def test_all_is_well_in_one_line(daemon, meshctl):
     assert (result.exit_code, result.stdout) == (
         0, "all is well on host1: 2 hosts alive, 4 networks, 1 endpoint\n",
     )  # fmt: skip
-    assert daemon.asked() == ["GET /v1/status", "GET /v1/stopped?recent=1"]
+    assert daemon.asked() == ["GET /v1/status", "GET /v1/closed-ports", "GET /v1/stopped?recent=1"]
 
 
 def test_unhealthy_and_stopped_containers_are_counted_and_named(daemon, meshctl):
