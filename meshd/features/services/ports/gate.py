@@ -13,7 +13,8 @@ therefore lets a connection's first packet arrive twice:
 While these tables exist, meshd's DNAT rules require that label. So a missing filter or set element closes a
 port. Packets from the host itself and from meshd's containers need no label.
 
-``judged`` is a filter chain, because all nat chains run at priority 100, and a firewall's may run later.
+``judged`` is a filter chain, because all nat chains run at priority 100, and a firewall's may run later. It
+has the last priority before conntrack stores an IPv6 connection. It never copies a copy, which could loop.
 ``dup`` sets IPv4's DF flag, so a bit of the copy's mark has it cleared again (plan/firewall.py).
 """
 
@@ -54,12 +55,12 @@ _CHAINS = """\
 	}}
 
 	chain m_judged {{
-		type filter hook input priority 2147483646; policy accept;
+		type filter hook input priority 2147483645; policy accept;
 		ct label {judging_label} goto m_return
 	}}
 
 	chain m_return {{
-		meta mark set iifname map @m_marks{version} goto m_copy
+		meta priority != {admitted} meta mark set iifname map @m_marks{version} goto m_copy
 		drop
 	}}
 
