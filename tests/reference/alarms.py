@@ -100,7 +100,7 @@ ALARMS = {
     },
     "Other programs": {
         "client-port-blocked": "This host's firewall blocks the UDP port of a WireGuard client.",
-        "forward-chain": "Another firewall's forward chain drops meshd's traffic.",
+        "forward-chain": "Another firewall drops containers' traffic, for example because it restricts outgoing traffic.",
         "kernel-fight": "Another program keeps changing meshd's kernel configuration.",
         "networkd": "systemd-networkd manages one of meshd's devices, which can disconnect containers.",
         "port-blocked": "Another firewall blocks a published port.",

@@ -12,7 +12,7 @@ from tests.support.resources import in_use, unlisted
 
 FIREWALL = """table inet strict {
     chain pre { type filter hook prerouting priority 0; meta nfproto ipv6 fib saddr . mark . iif oif missing drop; }
-    chain out { type filter hook output priority 0; policy drop; oifname != "mo*" accept; }
+    chain out { type filter hook output priority 0; policy drop; ct state established accept; oifname != "mo*" accept; }
 }"""
 COLLISION = "mark bits|uses table|were not checked"
 

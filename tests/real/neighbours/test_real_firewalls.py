@@ -39,6 +39,8 @@ exec {root}/usr/bin/ld.so --library-path {libraries} {root}/usr/sbin/nft "$@"
 """
 
 OPEN_PORTS = manual.lines(manual.page("docs/operation/firewalls.md"), ".*7947")
+LET_OUT = "ufw route allow in on mo+ out on eth0"
+KEEP_IN = "ufw route deny in on mo+ out on eth0"
 HOSTS_GUIDE = manual.page("docs/guides/hosts.md")
 
 
@@ -520,9 +522,39 @@ def test_published_ports_behind_a_firewalld_policy_that_denies_outgoing_traffic(
         all_ports_work(site, far)
 
 
+@pytest.mark.remedy("forward-chain")
+@pytest.mark.parametrize("decision", ["the printed command", "one port", "closed"])
+def test_ufw_that_denies_outgoing_traffic_keeps_containers_in(site: Site, decision: str) -> None:
+    site.system.sh(
+        "\n".join(
+            [documented("ufw"), documented("ufw", outgoing=True), "ufw allow 8080", "ufw --force enable"]
+        )
+    )
+    all_works(site)
+    site.system.sh("ufw default deny outgoing")
+    wait_for("the alarm", lambda: "outgoing traffic" in site.host.meshctl("status").stdout, NOTICED_S)
+    with promise("containers get out only where the host's own programs may"):
+        assert not any(gets_out(site, seconds=0.5))
+    wait_for("names", lambda: finds_names(site), NOTICED_S)
+    assert asked(site.lab.lan, ("tcp", V4, 8080), ("udp", V6, 8080)) == [LAN_V4, LAN_V6]
+    no_ping_is_lost([(site.web, site.db), (site.db, site.web)])
+
+    if decision == "the printed command":
+        assert complaints(site.host)["other firewalls"] == LET_OUT
+        site.system.sh(f"{LET_OUT}; ufw reload")
+        all_works(site)
+        return
+    rule = f"{LET_OUT} to any port 80 proto tcp" if decision == "one port" else KEEP_IN
+    site.system.sh(f"{rule}; ufw reload")
+    wait_for("the complaints to end", lambda: not complaints(site.host), NOTICED_S)
+    with promise("containers get out only where the host's own programs may"):
+        assert not any(gets_out(site, seconds=0.5)[2 if decision == "one port" else 0 :])
+    assert decision == "closed" or asked(site.web.ns, ("tcp", LAN_V4, 80), ("tcp", LAN_V6, 80)) == [V4, V6]
+
+
 @pytest.mark.remedy("port-blocked")
 def test_published_ports_behind_ufw_that_denies_everything_by_default(site: Site) -> None:
-    defaults = "ufw default deny outgoing; ufw default deny routed"
+    defaults = f"ufw default deny outgoing; ufw default deny routed; {KEEP_IN}"
     site.system.sh(
         "\n".join([documented("ufw"), documented("ufw", outgoing=True), defaults, "ufw --force enable"])
     )

@@ -26,7 +26,7 @@ STRICT_FIREWALL = """table inet site {
     }
     chain outgoing {
         type filter hook output priority 0; policy drop
-        oifname { "lo", "eth0" } accept; meta l4proto ipv6-icmp accept
+        oifname { "lo", "eth0" } accept; meta l4proto ipv6-icmp accept; udp sport 7953 accept
     }
 }"""
 
