@@ -61,6 +61,30 @@ ALLOWED = {
     "service's loopback port": ("host1 host2", "host2"),  # each host calls its own
 }
 
+# host1's firewall drops by default. It opens meshd's ports, and the private ports to the office alone.
+FIREWALL = """
+table inet site {
+    chain input {
+        type filter hook input priority 0; policy drop;
+        ct state established,related accept
+        iif lo accept
+        iifname "mo*" accept
+        meta l4proto { icmp, icmpv6 } accept
+        th dport { 7947, 4789, 17947, 17950 } accept
+        iifname lan1 th dport { 8002, 9002 } accept
+    }
+    chain forward { type filter hook forward priority 0; policy drop; }
+}
+"""
+BEHIND_FIREWALL = {
+    "program on the public address": f"host1 {LOCAL}",
+    **{
+        f"{owner} {port}": f"host1 {LOCAL} {'office' if port == 'private port' else ''}"
+        for owner in ("container's", "service's")
+        for port in ("port, public address", "port, private address", "private port")
+    },
+}
+
 
 class Site(NamedTuple):
     lab: Lab
@@ -180,13 +204,14 @@ def build(lab, stack, laptop):
     return Site(lab, scanner, positions, probes)
 
 
-def scan(site, *, flushed):
+def scan(site, *, flushed, exceptions=None):
     """Scan from every position, and fail unless exactly the allowed ports answer."""
     opened, closed = [], []
+    callers = {target: each[flushed] for target, each in ALLOWED.items()} | (exceptions or {})
     for position, ns in site.positions.items():
         # The laptop is also a machine on the internet, and scans only through its tunnel.
         probes = {each for each in site.probes if not (position == "laptop" and each.ip in PUBLIC)}
-        allowed = {each for each in probes if position in ALLOWED[each.target][flushed].split()}
+        allowed = {each for each in probes if position in callers[each.target].split()}
         answered, arrived = site.scanner.scan(ns, probes, allowed)
         opened += [f"{position} -> {each}" for each in sorted((answered | arrived) - allowed)]
         closed += [f"{position} -> {each}" for each in sorted(allowed - answered)]
@@ -207,3 +232,16 @@ def test_only_the_opened_ports_answer_with_the_rules_loaded_and_flushed(site, br
     finally:
         host.start()
         host.wait_in_sync()
+
+
+@pytest.mark.parametrize("br_netfilter", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_firewall_that_drops_by_default_closes_the_published_ports(site, br_netfilter):
+    host = site.lab.hosts[0]
+    set_br_netfilter(site.lab, br_netfilter)
+    sh(host.ns, f"nft -f - <<EOF\n{FIREWALL}\nEOF")
+    try:
+        wait_for("the gate", SETTLE_S, lambda: "meshd_gate" in host.run("nft", "list", "tables").stdout)
+        host.wait_in_sync()
+        scan(site, flushed=False, exceptions=BEHIND_FIREWALL)
+    finally:
+        sh(host.ns, "nft delete table inet site")

@@ -23,6 +23,7 @@ class TrafficKind(Enum):
     CALLED = "containers' connections to port {port} of {owner}"
     FORWARDED = "the clients that other hosts forward to {owner}"
     CHECKED = "the health checks of {owner}"
+    ADMITTED = "the packets on lo that admit clients to published ports"  # gate.py
     # These two concern only networks with host access, and only reverse-path rules (hostaccess.py).
     SENT = "containers' packets from {owner}"
     FROM_HOST = "this host's own packets into {owner}"
@@ -77,6 +78,10 @@ def packets_at_each_hook(flow: RequiredFlow, uplinks: Sequence[UplinkAddress]) -
             yield request._replace(hook="output", in_devices=(), port=CLIENT_PORT, state="untracked")
         case TrafficKind.CHECKED:
             yield request._replace(hook="output", in_devices=())
+        case TrafficKind.ADMITTED:
+            yield request._replace(
+                hook="output", in_devices=(), state="untracked", other_fields={"meta oif": "lo"}
+            )
         case TrafficKind.SENT:
             for hook, marked in (("prerouting", flow.marked), ("forward", False)):
                 yield request._replace(

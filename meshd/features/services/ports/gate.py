@@ -136,6 +136,11 @@ class Gate(Ruleset):
         finally:
             self.put_endpoint(id_, self._cluster.endpoints.get(id_))
 
+    def versions_in_use(self) -> list[int]:
+        """Return the IP versions whose published ports pass the gate."""
+        in_use = {each.set[-1] for each in self._ports} if self._interfaces is not None else ()
+        return sorted(map(int, in_use))
+
     def keep_inherited(self, inherited: Mapping[SetElementKey, bytes]) -> None:
         """Have the next check delete the previous daemon's filters, if they are no longer needed."""
         if self._interfaces is None:
