@@ -6,9 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
+from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.real.rigs.realdocker import Engine
+from tests.real.rigs.runtimehost import fetch
+from tests.support.ufw import check_ufw_decides
 
 pytestmark = pytest.mark.long
 
@@ -86,3 +89,12 @@ def test_a_port_without_an_address_opens_where_it_would_on_dockers_bridge(
     finally:
         engine.docker("rm", "-f", "plain", "web")
         engine.docker("network", "rm", "own", "dual")
+
+
+def test_ufw_closes_and_opens_a_port(lab: Lab, engine: Engine) -> None:
+    host = engine.host
+    host.json("network", "create", "guarded", "--ipv6")
+    engine.join("guarded")
+    engine.run("shop", "guarded", "-p", "0.0.0.0:8084:8000", "-p", "[::]:8084:8000", command=SERVE)
+    places = (f"{host.address}:8084", f"[{wires.address(host.number, 6)}]:8084")
+    check_ufw_decides(lab, host, 8084, lambda: [fetch(lab.lan, each) == "hello" for each in places])

@@ -17,6 +17,7 @@ from tests.real.rigs.realkubernetes import START_S, addresses, running
 from tests.real.rigs.realtools import NAME as IMAGE
 from tests.support.netpolicies import NAMESPACES, Party, policy
 from tests.support.safety import promise
+from tests.support.ufw import check_ufw_decides
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 4 * START_S)]
 
@@ -151,6 +152,12 @@ def test_pods_and_nodes_reach_every_pod(cluster, pods, ask, family):
     for host in cluster.lab.hosts:
         assert ask(host.ns, web.ips[family], 8080)[0] == str(web)
     assert ask(cluster.lab.lan, addresses(cluster.nodes[1])[family], HOST_PORT) == (str(web), LAN[family])
+
+
+def test_ufw_closes_and_opens_a_host_port(cluster, pods, ask):
+    lab, ips = cluster.lab, addresses(cluster.nodes[1])
+    host = next(each for each in lab.hosts if each.address in ips)
+    check_ufw_decides(lab, host, HOST_PORT, lambda: [ask(lab.lan, ip, HOST_PORT) for ip in ips])
 
 
 def test_the_api_server_reaches_a_pod_from_a_host_without_pods(cluster, pods):

@@ -10,9 +10,10 @@ from tests.lab import dnssite, wireguard
 from tests.real.rigs import conda
 from tests.real.rigs.realpodman import podman_host
 from tests.real.rigs.realtools import NAME as IMAGE
-from tests.real.rigs.runtimehost import wait_for_port
+from tests.real.rigs.runtimehost import fetch, wait_for_port
 from tests.support.moves import update_words, wait_remaining
 from tests.support.safety import promise
+from tests.support.ufw import check_ufw_decides
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 300)]
 
@@ -119,6 +120,15 @@ def test_beside_another_network_route_port_and_names_are_the_same_at_each_start(
         wait_for_port(lab, on.host, 8080, "web")
         wait_for_page(on, "web", "peer", "peer")
         on("podman restart -t0 web")
+
+
+@pytest.mark.parametrize(
+    "networks", ["--network blue", "--network blue:interface_name=eth0 --network podman:interface_name=eth1"]
+)
+def test_ufw_closes_and_opens_a_port(lab, on, networks):
+    """On its own bridge, podman has a DNAT rule for the same port."""
+    serve(on, "web", f"{networks} -p 8080:80")
+    check_ufw_decides(lab, on.host, 8080, lambda: [fetch(lab.lan, f"{on.host.address}:8080") == "web"])
 
 
 def test_the_port_outlasts_the_network_that_published_it(lab, on):
