@@ -1,6 +1,5 @@
 """Which rulesets count as a firewall for incoming packets."""
 
-
 import pytest
 
 from meshd.system.kernel.firewall.incoming import can_drop_incoming

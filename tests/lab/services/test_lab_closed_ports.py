@@ -175,9 +175,17 @@ def test_advice_for_ufw(lab2, host, web, stack):
 
 
 @pytest.mark.long
-def test_the_command_leaves_a_ban_in_force(lab2, host, web):
-    load_nft(host, f"ip saddr {LAN_V4} drop; reject")
-    sh(host, host.get("closed-ports")[0]["command"])
+def test_the_command_leaves_a_ban_in_force_and_works_after_a_reload(lab2, host, web):
+    rules = f"ip saddr {LAN_V4} drop; reject"
+    load_nft(host, rules)
+    wait_for(
+        "meshd's own rules", NOTICED_S, lambda: "meshd" in host.run("nft", "list table inet site").stdout
+    )
+    (closed,) = host.get("closed-ports")
+    host.stop()
+    load_nft(host, rules)  # now without meshd's rules
+    sh(host, closed["command"])
+    host.start()
     assert asked(lab2.lan, ("tcp", V6, 8080)) == [LAN_V6]
     with promise("a printed command lifts no ban"):
         assert answered(lab2, 8080, [V4]) == [False]

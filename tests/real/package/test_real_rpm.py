@@ -157,6 +157,18 @@ def test_upgrade_and_rollback_lose_no_packet_of_a_running_container(lan, rpms):
     assert main_pid(host) == 0
 
 
+def test_upgrade_lists_the_published_ports_that_it_closes(lan, rpms, tmp_path):
+    host = lan.hosts[1]
+    ignores_firewall = shutil.copy(released_deb("0.2.2587"), tmp_path)
+    install_rpm(host, Path(call(ROOT / "systemd/rpm/build", ignores_firewall).strip()))
+    join_and_run_container(lan)
+    host.sh(f"meshctl service create {NETWORK} web --port 80 --publish 8080:80; rm /root/meshd-*.rpm")
+    host.sh("iptables -A INPUT -p tcp --dport 8080 -j DROP")
+    host.put(rpms[VERSION], "/root")
+    assert f"warning: 8080/tcp of service {NETWORK}/web is closed; to open it" in dnf(host, INSTALL)
+    assert "8080" not in dnf(host, INSTALL.replace("install", "reinstall"))
+
+
 def test_libvirt_has_the_hook_only_where_it_is_enabled_or_in_use(lan, rpms):
     host = lan.hosts[1]
     hook = "/etc/libvirt/hooks/qemu.d/meshd"

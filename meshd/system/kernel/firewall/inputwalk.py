@@ -10,14 +10,16 @@ import socket
 import struct
 import sys
 from collections.abc import Iterator, Sequence
+from itertools import filterfalse
 from typing import NamedTuple
 
+from meshd.core.plan.host import accept_rules
 from meshd.core.plan.host.openport import Refusal
 from meshd.core.plan.objects import ForeignChain
 from meshd.system.kernel.firewall import extensions, legacy, rawrules, rulewalk
 from meshd.system.kernel.firewall.rawrules import Expression, Rule, Table
 from meshd.system.kernel.firewall.rulewalk import Byte, EvaluationBranch, Packet
-from meshd.system.kernel.netlink import netlink
+from meshd.system.kernel.netlink import frames, netlink
 
 NFT_META_PROTOCOL, NFT_META_IIF, NFT_META_IIFNAME, NFT_META_PKTTYPE = 1, 4, 6, 19
 NFT_CT_STATE, NFT_CT_STATUS, NFT_CT_PROTO_DST, NFT_OBJECT_COUNTER = 0, 2, 12, 1
@@ -52,9 +54,16 @@ def read_chains(link: netlink.Netlink, version: int) -> list[InputChain]:
 
 
 class _CachedTable:
+    """Omits meshd's own accept rules. They come and go, and a printed command's position must stay valid."""
+
     def __init__(self, table: Table) -> None:
-        self.rules = functools.cache(table.rules)
+        self.rules = functools.cache(lambda chain: [*filterfalse(_is_meshd_rule, table.rules(chain))])
         self.members = functools.cache(table.members)
+
+
+def _is_meshd_rule(rule: Rule) -> bool:
+    comments = (part for part in rule if isinstance(part, Expression) and part.name == "xt_comment")
+    return any(accept_rules.COMMENT.fullmatch(frames.parse_string(each.fields["info"])) for each in comments)
 
 
 def find_refusal(chain: InputChain, device: str, ip: bytes, protocol: int, port: int) -> Refusal | None:
