@@ -153,9 +153,7 @@ OVERLAPS = (
     Overlap(
         "Swarm", ResourceKind.MARK_BITS, marks.POD_VERDICT, "None: Swarm marks only its own VXLAN packets"
     ),
-    Overlap(
-        "Calico", ResourceKind.MARK_BITS, 0xFF80_0000, _SHARED_BITS + "Leave them out of `iptablesMarkMask`"
-    ),
+    Overlap("Calico", ResourceKind.MARK_BITS, 0xFF80_0000, _SHARED_BITS + "Use separate hosts"),
     Overlap("Cilium", ResourceKind.MARK_BITS, 0xFF80_1000, _SHARED_BITS + "Use separate hosts"),
     Overlap("Calico", ResourceKind.PORT, 4789, _SHARED_PORT),
     Overlap(

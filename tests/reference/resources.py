@@ -20,7 +20,7 @@ Most exist only while their feature is in use.
 
 NOTES = {
     ResourceKind.MARK_BITS: f"""
-The bits that other firewalls can see add up to `{marks.ALL:#010x}`, and `meshctl doctor` warns about other rules that use them. meshd sets no
+The bits that other firewalls can see add up to `{marks.ALL:#010x}`, and `meshctl doctor` warns about other rules that test them or imitate meshd's labels. meshd sets no
 conntrack mark on the host. Inside its own bridges, where no IP firewall or routing rule sees it, meshd briefly uses the whole
 mark.
 """,

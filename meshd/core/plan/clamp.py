@@ -29,7 +29,13 @@ service on an encrypted network do. So the chain ``received`` reports those frag
 from meshd.config import MTU_MIN_V6
 from meshd.core.plan import names
 from meshd.core.plan.elements import MSS, Elements, SetSpec
-from meshd.core.plan.marks import SECOND_PASS, STAYS_BRIDGED, clear_bits_statement, nft_set_bits
+from meshd.core.plan.marks import (
+    SECOND_PASS,
+    STAYS_BRIDGED,
+    clear_bits_statement,
+    nft_set_bits,
+    nft_set_label,
+)
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.pathcheck import PathMtuLimit
 
@@ -70,7 +76,7 @@ _CHAINS = f"""\
 		meta protocol ip meta skuid >= 0 goto m_second_pass
 		meta protocol arp accept
 		icmpv6 type nd-neighbor-solicit accept
-		ether daddr @m_limited {nft_set_bits(SECOND_PASS)}
+		ether daddr @m_limited {nft_set_label(SECOND_PASS)}
 	}}
 
 	chain m_to_peer {{

@@ -19,9 +19,8 @@ does too. A pod's call to itself keeps the TTL that policy/nftables/kubeproxy.py
 
 ``unvouch``, ``no_own_call``: the policy trusts the mark and the TTL by which policy/nftables/kubeproxy.py
 vouches for a reply and for a pod's call to itself. Neither another program's mark nor a host process may
-imitate them. A reply is untracked once it has passed the node's own port. A frame inherits its VXLAN packet's
-mark. A masqueraded client's packet also has that TTL once a backend's host has routed it, and gets its own
-back.
+imitate them. A frame inherits its VXLAN packet's mark. A masqueraded client's packet also has that TTL once a
+backend's host has routed it, and gets its own back.
 """
 
 from meshd.core.plan import marks, names
@@ -66,7 +65,6 @@ RULES = f"""\
 
 	chain m_unvouch {{
 		ct direction reply return
-		ct state untracked iifname @m_pod_bridges return
 		{marks.clear_bits_statement(VOUCHING_BITS)}
 	}}
 

@@ -129,7 +129,6 @@ _OPTIONAL = {
     "public": SetSpec("inet", ("ifname",)),
     "apart": SetSpec("inet", ("ifname", "ifname")),
     "nodes": SetSpec("inet", ("ifname",)),
-    "pod_bridges": SetSpec("inet", ("ifname",)),
     "unmasqueraded": SetSpec("inet", ("ifname",)),
     "selves4": SetSpec("inet", ("ipv4_addr", "ipv4_addr")),
     "selves6": SetSpec("inet", ("ipv6_addr", "ipv6_addr")),

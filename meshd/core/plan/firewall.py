@@ -271,7 +271,8 @@ _INET = """\
 
 	chain m_uplink {
 		type filter hook prerouting priority 200; policy accept;
-		meta mark & VOUCHING_BITS != 0x00000000 iifname @m_bridges jump m_unvouch # with POLICY
+		meta mark & POD_VERDICT != 0x00000000 iifname @m_bridges jump m_unvouch # with POLICY
+		meta mark & POD_REPLY != 0x00000000 iifname @m_bridges jump m_unvouch # with inet _kubeproxy
 		ct status dnat iifname "BRIDGES*" fib daddr . iif oif exists SET_GUARDED
 		ct status dnat goto m_translated # with UPLINKS
 	}
@@ -524,7 +525,7 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
     """Return meshd's nftables tables in nft's syntax, with empty sets, for these gossip and VXLAN ports."""
     usual = vxlan_port == config.VXLAN_PORT
     placeholders = {
-        "SET_GUARDED": marks.nft_set_bits(marks.GUARDED),
+        "SET_GUARDED": marks.nft_set_label(marks.GUARDED, clearing=marks.ACCESS),
         "CLEAR_GUARDED": marks.clear_bits_statement(marks.GUARDED),
         "CLEAR_LABELS": marks.clear_bits_statement(marks.GUARDED | marks.JUDGED_IN),  # guard.py, barrier.py
         "STAMP": f"{guard.STAMP:#x}",
@@ -542,6 +543,8 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "PRIVATE4": _format_private_prefixes(4),
         "PRIVATE6": _format_private_prefixes(6),
         "VOUCHING_BITS": f"{clientaddress.VOUCHING_BITS:#010x}",
+        "POD_VERDICT": f"{marks.POD_VERDICT:#010x}",
+        "POD_REPLY": f"{marks.POD_REPLY:#010x}",
         "UNVOUCH": marks.clear_bits_statement(clientaddress.VOUCHING_BITS),
         "SENDER_BITS": f"{_SENDER_BITS:#010x}",
         "UNMARK": marks.clear_bits_statement(_SENDER_BITS),

@@ -66,8 +66,7 @@ def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) ->
 def kubernetes_node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
     """Return the nftables set elements for the device that connects the host to a Kubernetes network."""
     sets = ("nodes", "unmasqueraded") if bridge_netfilter else ("nodes",)
-    bridge = build_element("pod_bridges", (names.BRIDGE + host_device.removeprefix(names.HOST)).encode())
-    return dict.fromkeys([bridge, *(build_element(name, host_device.encode()) for name in sets)], b"")
+    return {build_element(name, host_device.encode()): b"" for name in sets}
 
 
 def unknown_network_isolation_elements(links: Iterable[Link]) -> Elements:

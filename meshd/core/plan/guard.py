@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from meshd.core.plan import names
 from meshd.core.plan.barrier import GUARD, ONLY_DISCOVERY, PASS, FilterAttachPoint, if_all, pass_if_marked
 from meshd.core.plan.firewall_elements import FRAME_TYPE
-from meshd.core.plan.marks import ACCESS, GUARDED
+from meshd.core.plan.marks import GUARDED, SECOND_PASS
 from meshd.core.plan.objects import KernelObjects
 
 STAMP = 0xFC  # unicast and not locally administered, so neither a bridge nor a port has such a MAC
@@ -30,7 +30,7 @@ _SOURCE = {4: 26, 16: 22}
 _DESTINATION = {4: 30, 16: 38}
 
 _FROM_NETWORK = b"".join(if_all([(0, bytes([STAMP]))], PASS) + ONLY_DISCOVERY)
-_INTO_NETWORK = b"".join(pass_if_marked(GUARDED | ACCESS) + ONLY_DISCOVERY)  # ACCESS: clamp.py's second pass
+_INTO_NETWORK = b"".join(pass_if_marked(GUARDED) + pass_if_marked(SECOND_PASS) + ONLY_DISCOVERY)
 
 
 def is_guarded(device: str) -> bool:

@@ -4,6 +4,10 @@ All programs on a host share the mark. So meshd's rules change only these bits, 
 served. Numbers travel in the packet's priority instead. A veth into a container clears both, so a container
 can neither set nor see them.
 
+Some programs set the whole mark to a constant that has several of these bits, such as Mullvad's 0x6d6f6c65.
+So a single bit proves little. A routing rule needs a combination, and a tc filter accepts a label only
+without RETURN, which the rules clear when they set the label (``nft_set_label``).
+
 Two rules in the bridge family borrow the whole mark, where no IP firewall or routing rule sees it: the check
 of link-local addresses (linklocal.py), and the last step of a forwarded client's reply
 (services/balancing/rules.py).
@@ -48,7 +52,7 @@ FIELDS = (
         "own packet",
         OWN,
         "Lets health checks and replies to forwarded clients pass a firewall that denies outgoing traffic. "
-        "It also accompanies the host-access bit.",
+        "It also accompanies the bits for host access and for forwarded clients.",
     ),
 )
 ALL = sum(field.mask for field in FIELDS)
@@ -57,6 +61,9 @@ ALL = sum(field.mask for field in FIELDS)
 # IP hook postrouting sees SECOND_PASS, and must leave it alone.
 SECOND_PASS = ACCESS | OWN  # a frame between its two passes through the bridge (clamp.py)
 STAYS_BRIDGED = ACCESS  # an IPv4 fragment that services must not have the host route (clamp.py)
+
+FORWARDED_REQUEST = RETURN | OWN
+"""The bits of a request that another host has forwarded. The rest of ALL is clear."""
 
 GUARDED = 0x4000_0000
 """Shows the network guard (guard.py) that the firewall is loaded.
@@ -76,6 +83,11 @@ No IP firewall sees it: the packet enters the pod, or is refused first (policy/n
 def nft_set_bits(bits: int) -> str:
     """Return the nft statement that sets these bits and keeps the others."""
     return f"meta mark set meta mark | {bits:#010x}"
+
+
+def nft_set_label(bits: int, *, clearing: int = 0) -> str:
+    """Return the nft statement that sets a label for a tc filter, and clears RETURN and ``clearing``."""
+    return f"meta mark set meta mark & {0xFFFF_FFFF & ~(RETURN | clearing) | bits:#010x} | {bits:#010x}"
 
 
 def clear_bits_statement(bits: int) -> str:

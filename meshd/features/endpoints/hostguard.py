@@ -59,7 +59,7 @@ _BRIDGE = f"""\
 
 	chain m_postrouting {{
 		type filter hook postrouting priority srcnat; policy accept;
-		oifname @m_barred_in {marks.nft_set_bits(marks.JUDGED_IN)}
+		oifname @m_barred_in {marks.nft_set_label(marks.JUDGED_IN)}
 	}}
 
 	chain m_to_host {{

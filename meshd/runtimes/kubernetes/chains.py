@@ -10,6 +10,8 @@ drop unmarked frames, such as those with link-local addresses, or all of them if
 table is missing. ``sent`` runs late, because other rules overwrite the mark. By then, the chain ``uplink`` of
 plan/firewall.py may have changed a reply's source.
 
+``bridged``: clears RETURN, which another program's mark may have, because the filters refuse it (marks.py).
+
 ``delivered``: meshd's services send a copy of a backend's reply with the pod's MAC, but without its mark.
 
 ``from_node``: the node's packets enter the bridge through its own port. They come from the node's processes,
@@ -100,6 +102,7 @@ _BRIDGE = f"""
 
 	chain m_bridged {{
 		type filter hook forward priority 10; policy accept;
+		{marks.clear_bits_statement(marks.RETURN)}
 		meta mark & {marks.POD_IN} == 0 oifname @m_closed_in jump m_unjudged
 		meta mark & {marks.POD_OUT} == 0 iifname @m_closed_out jump m_unjudged
 	}}

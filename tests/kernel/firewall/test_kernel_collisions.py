@@ -4,6 +4,7 @@ import pytest
 
 from meshd.core.plan import marks
 from meshd.features.diagnose.doctor import collisions
+from tests.support.foreignmarks import MULLVAD, NETBIRD
 
 
 def nft(rule, family="inet"):
@@ -35,6 +36,7 @@ COLLIDING = {
     "ip -6 rule add not fwmark 0/0x80000000 lookup 9 protocol kernel": 0x8000_0000,
 }
 HARMLESS = (
+    *(nft(f"meta mark {mark} accept; meta mark set {mark}") for mark in (MULLVAD, NETBIRD)),
     "iptables-nft -t mangle -A OUTPUT -j MARK --set-mark 0xd0c4e3",  # Swarm
     nft("meta mark & 0x2000 == 0x2000 masquerade"),  # netavark
     nft("meta mark & 0x4000 != 0 meta mark set meta mark ^ 0x4000 masquerade"),  # kube-proxy
@@ -80,9 +82,9 @@ def test_the_guards_bit_collides_only_with_a_rule_that_sets_it(netns):
         *(f"{each} -t mangle -A PREROUTING -j MARK --or-mark 0x10800001" for each in IPTABLES),
     ],
 )
-def test_a_rule_that_sets_a_bit_of_meshds_is_named(netns, script):
+def test_a_rule_that_sets_a_label_of_meshds_is_named(netns, script):
     (found,) = findings_after(netns, script)
-    assert "sets the mark bits 0x10800000," in found.detail
+    assert "sets the mark bits 0x10000000," in found.detail
 
 
 def test_harmless_rules_cause_no_warning(netns):

@@ -112,6 +112,9 @@ def test_a_purge_removes_the_output_rules_and_routing_rules_of_services(netns):
     }; }"""
     netns.run("nft", "-f", "-", input=rules)
     ours = [
+        f"{marks.FORWARDED_REQUEST}/{marks.ALL} iif mo01234567 lookup 0x8001000",
+        "0x80001000/0x80001000 iif lo lookup 0x80001000",
+        "0x88001000/0x88001000 iif lo lookup 0x80001000",
         f"{marks.RETURN}/{marks.RETURN} iif mo01234567 lookup 0x8001000",
         f"{marks.RETURN}/{marks.RETURN} iif lo lookup 0x8001000",
         f"{marks.ACCESS}/{marks.ACCESS | marks.RETURN} iif lo lookup 0x80001000",

@@ -1,6 +1,6 @@
 """The tc filters that keep networks apart without nftables. networks/test_lab_open_ports.py scans what they close."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -9,9 +9,10 @@ from meshctl.lab.host import SETTLE_S, wait_for
 from meshd.core.plan import names
 from tests.lab.labtools import released_package
 from tests.support import advice, releases
+from tests.support.foreignmarks import MULLVAD, NETBIRD, PROXMOX
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, br_netfilter_modes, site_in
 from tests.support.safety import promise
-from tests.support.sockets import SILENCE_S, Server, answers, ask, connect, exchange
+from tests.support.sockets import ANSWER_S, SILENCE_S, Server, answers, ask, connect, exchange, socket_in
 
 pytestmark = pytest.mark.long
 
@@ -98,6 +99,31 @@ def test_first_packet_passes_another_programs_dnat_into_its_own_network(lab2, ov
         for ip in LAN:
             host.run("ip", "neighbour", "flush", "dev", names.BRIDGE + web.devices)
             assert ask(caller.ns, ip, 81, "udp")[0] == web.name
+
+
+@pytest.mark.parametrize("mark", [MULLVAD, NETBIRD, PROXMOX, 0xFFFF_FFFF], ids=hex)
+def test_another_programs_mark_opens_no_network_after_a_flush(lab2, overlay, attach, stack, mark):
+    host = lab2.hosts[0]
+    web = attach(host, overlay)
+    bridge = names.BRIDGE + web.devices
+    wires.ip("-n", lab2.lan, "route", "replace", web.v4, "via", host.address)
+    receiver = stack.enter_context(socket_in(web.ns, web.v4, "udp"))
+    receiver.bind((web.v4, 8000))
+    receiver.settimeout(SILENCE_S)
+    host.stop()
+    stack.callback(host.start)
+    host.run("nft", "flush", "ruleset")
+    load_table(
+        stack, host, f"chain c {{ type filter hook prerouting priority mangle; meta mark set {mark}; }}"
+    )
+    sender = stack.enter_context(socket_in(lab2.lan, web.v4, "udp"))
+    sender.sendto(b"guarded", (web.v4, 8000))
+    with promise("a flush opens no container"), suppress(TimeoutError):
+        assert not receiver.recv(16)
+    host.run("tc", "qdisc", "del", "dev", bridge, "clsact")
+    sender.sendto(b"unguarded", (web.v4, 8000))
+    receiver.settimeout(ANSWER_S)
+    assert receiver.recv(16) == b"unguarded"
 
 
 @pytest.mark.parametrize("release", [UNGUARDED, releases.PREVIOUS])

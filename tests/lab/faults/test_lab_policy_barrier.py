@@ -8,11 +8,13 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
+from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.cnitools import REFERENCE, Runtime
 from tests.lab.labtools import released_package
 from tests.support import releases
+from tests.support.foreignmarks import MULLVAD
 from tests.support.lab_services import set_br_netfilter
 from tests.support.safety import promise
 from tests.support.sockets import Server, ask, connect, exchange, socket_in
@@ -226,6 +228,24 @@ def test_allowed_packets_pass_although_another_firewall_overwrites_the_mark(lab2
         assert site.works()
     finally:
         site.one.run("nft", "delete table inet other")
+
+
+def test_a_vpns_mark_opens_no_isolated_endpoint_after_a_flush(lab2, make_site, stack):
+    set_br_netfilter(lab2, True)
+    site = make_site()
+    table = f"table inet other {{ chain c {{ type filter hook prerouting priority mangle; mark set {MULLVAD}; }}; }}"
+    stack.callback(site.one.run, "nft", "delete table inet other")
+    wires.nft(site.one.ns, table)
+    assert site.works()
+    with flooding(site.forbidden()) as arrived:
+        site.one.stop()
+        flush(site.one)
+        wires.nft(site.one.ns, table)
+        assert reaches(site.late, site.near)
+        site.one.start()
+        site.one.wait_in_sync()
+    with promise("the policy lets no forbidden packet through"):
+        assert not arrived
 
 
 @pytest.mark.parametrize("verb", ["delete", "flush"])

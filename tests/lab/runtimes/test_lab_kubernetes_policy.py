@@ -12,6 +12,7 @@ import pytest
 from meshctl.lab import wires
 from meshd.system.kernel.host import brnetfilter
 from tests.lab.podtools import NODE_PORT, PORT, QUIET_S, open_socket, passes, pod_network, settle
+from tests.support.foreignmarks import MULLVAD
 from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not brnetfilter.is_loaded(), reason="needs br_netfilter")]
@@ -62,6 +63,25 @@ def test_a_cluster_ip_is_judged_by_its_backend(lab2, pods, policy):
     assert through_services(client, near, far, client) == {True}
     with promise("the policy lets no forbidden packet through"):
         assert not passes(far.ns, client.service_ips[0], client.ns, kind=socket.SOCK_DGRAM, wait_s=QUIET_S)
+
+
+def test_another_programs_mark_does_not_replace_the_verdict(lab2, pods, policy, stack):
+    client, near, far = pods.values()
+    for host in lab2.hosts:
+        chain = f"chain c {{ type filter hook prerouting priority mangle; meta mark set {MULLVAD}; }}"
+        wires.nft(host.ns, f"table inet other {{ {chain}; }}")
+        stack.callback(wires.nft, host.ns, "delete table inet other")
+    policy("isolate", "--select", "client.shop.pod", "--ingress", "--egress")
+    with promise("the policy lets no forbidden packet through"):
+        assert not passes(
+            client.ns, wires.address(1, 4), lab2.hosts[0].ns, kind=socket.SOCK_DGRAM, wait_s=QUIET_S
+        )
+        assert through_services(client, near, far, wait_s=QUIET_S) == {False}
+        for other in (near, far):
+            assert through_services(other, client, wait_s=QUIET_S) == {False}
+            assert not any(passes(other.ns, ip, client.ns, wait_s=QUIET_S) for ip in client.ips)
+    policy("allow", "--from", "client.shop.pod", "--to", "io.kubernetes.pod.namespace=shop")
+    assert through_services(client, near, far, client) == {True}
 
 
 @pytest.mark.parametrize("allowed", [NODE_SERVICE, wires.address(2, 4)])

@@ -10,8 +10,9 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from meshd.core.plan import marks
+from meshd.core.plan import marks, names
 from meshd.core.plan.reserved_numbers import OWN_CALL_TTL
+from tests.support.foreignmarks import MULLVAD, NETBIRD
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, br_netfilter_modes, site_in
 from tests.support.safety import promise
 from tests.support.sockets import ANSWER_S, SILENCE_S, Server, ask
@@ -186,3 +187,38 @@ def test_neither_a_mark_nor_a_ttl_opens_an_isolated_endpoint(lab2, scene, attach
                 assert scene.seen(ns, ports, SILENCE_S) == {"TimeoutError"}, ns
     scene.policy("allow", "--from", "outside", "--to", "app=web")
     assert scene.seen(scene.lan) == {*LAN}
+
+
+@long
+@pytest.mark.parametrize(
+    "mark", [MULLVAD, NETBIRD, marks.RETURN, marks.FORWARDED_REQUEST, 0xFFFF_FFFF], ids=hex
+)
+def test_traffic_flows_whatever_mark_another_program_gives_it(lab2, scene, attach, mark):
+    caller = attach(lab2.hosts[0], scene.network)
+    scene.foreign("filter", "prerouting", -150, f"meta l4proto {{ tcp, udp }} meta mark set {mark}")
+    scene.foreign("filter", "prerouting", 10, "ct original zone != 0 fib saddr . mark . iif oif missing drop")
+    scene.policy("allow", "--from", "*", "--to", "*")
+    scene.policy("isolate", "--ingress", "--egress")
+    with closing(Server(scene.lan, "lan")):
+        for _ in br_netfilter_modes(lab2):
+            assert scene.seen(scene.lan) == {*LAN}
+            assert scene.seen(scene.backend.ns, [(LAN, 8000)]) == {*SECOND}
+            inside = [(scene.service["ips"], 80), (scene.backend.ips, 8000)]
+            assert scene.seen(caller.ns, inside) == {*caller.ips}
+
+
+@long
+def test_a_vpns_mark_still_selects_the_route_of_a_containers_packets(lab2, scene, stack):
+    """The routing rule stands for a VPN that takes all packets without its mark."""
+    scene.foreign("filter", "prerouting", -150, f'iifname "mo*" meta mark set {MULLVAD}')
+    scene.policy("allow", "--from", "*", "--to", "*")
+    scene.policy("isolate", "--ingress", "--egress")
+    host, bridge = lab2.hosts[1], names.BRIDGE + scene.backend.devices
+    for ip, lan in zip(("ip -4", "ip -6"), LAN, strict=True):
+        sh(host.ns, f"{ip} rule add priority 100 to {lan} iif {bridge} fwmark {MULLVAD} lookup main")
+        sh(host.ns, f"{ip} rule add priority 101 to {lan} iif {bridge} blackhole")
+        stack.callback(sh, host.ns, f"{ip} rule delete priority 100; {ip} rule delete priority 101")
+    with closing(Server(scene.lan, "lan")):
+        for _ in br_netfilter_modes(lab2):
+            assert scene.seen(scene.lan, PORTS[1:]) == {*LAN}
+            assert scene.seen(scene.backend.ns, [(LAN, 8000)]) == {*SECOND}

@@ -227,7 +227,7 @@ def test_the_routes_back_to_clients_are_restored_and_end_with_the_published_port
     network = new_network("--ipv6")
     publish(lab2, site, network)
     wait_for("the rules", NOTICED_S, lambda: rules() == 4)
-    sh(lab2.hosts[1].ns, "ip rule delete priority 53 fwmark 0x8000000/0x8000000")
+    sh(lab2.hosts[1].ns, "ip rule delete priority 53 fwmark 0x8001000/0xbf001000")
     wait_for("the deleted rule", NOTICED_S, lambda: rules() == 4)
     lab2.hosts[0].json("service", "update", f"{network}/web", "--no-publish")
     wait_for("the rules to be deleted", NOTICED_S, lambda: rules() == 0)

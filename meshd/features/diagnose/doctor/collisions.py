@@ -21,11 +21,8 @@ MARKS, TABLES = "packet marks", "routing tables"
 # In nftables mode, Tailscale had the bytes of its mask swapped until May 2026. It clears the masked
 # bits when it sets this value, so meshd's bit never changes the outcome.
 _TAILSCALE_SWAPPED = MarkComparison(0xFF00, 0x0400, 0x0400)
-_SWARM_ENCRYPTION = MarkAssignment(
-    0xD0C4E3
-)  # only on its own VXLAN packets, which never enter meshd's bridges
-# Other rules cannot see the last two bits, but meshd may clear them.
-_OVERWRITTEN = marks.ALL | marks.POD_VERDICT | marks.GUARDED
+# The marks that the tc filters accept, unless RETURN is set too.
+_LABELS = (marks.GUARDED, marks.SECOND_PASS, marks.JUDGED_IN, marks.JUDGED_OUT, marks.POD_IN, marks.POD_OUT)
 
 
 def find_rule_collisions() -> list[Finding]:
@@ -41,14 +38,14 @@ def find_rule_collisions() -> list[Finding]:
 
 
 def _colliding_mark_bits(use: Use) -> int:
-    """Return meshd's bits that a rule sets, or that can decide its comparison.
+    """Return meshd's labels that a rule imitates, or the bits that can decide its comparison.
 
     A comparison of the whole mark counts only if meshd's bits alone can produce such a value.
     """
-    if use in (_TAILSCALE_SWAPPED, _SWARM_ENCRYPTION):
+    if use == _TAILSCALE_SWAPPED:
         return 0
     if isinstance(use, MarkAssignment):
-        return use.bits & _OVERWRITTEN
+        return sum(label for label in _LABELS if use.bits & (label | marks.RETURN) == label)
     mask, low, high = use
     if mask != WHOLE or low == 0:
         return mask & marks.ALL
@@ -98,9 +95,15 @@ def _routing_rule_collisions() -> Iterator[Finding]:
 
 def _mark_collision_warning(rule: str, use: Use, show: str) -> Iterator[Finding]:
     if bits := _colliding_mark_bits(use):
-        verb, victim = ("sets", "meshd") if isinstance(use, MarkAssignment) else ("tests", "the rule")
-        detail = (
-            f"{rule} {verb} the mark bits {bits:#x}, which meshd also uses, so {victim} may misjudge "
-            f"containers' packets; change the rule or its program to use only bits outside {_OVERWRITTEN:#x}"
-        )
+        if isinstance(use, MarkAssignment):
+            detail = (
+                f"{rule} sets the mark bits {bits:#x}, with which meshd labels the packets that it has "
+                "checked, so the marked packets pass unchecked while meshd's nftables rules are missing; "
+                "reload your firewall without `flush ruleset`"
+            )
+        else:
+            detail = (
+                f"{rule} tests the mark bits {bits:#x}, which meshd sets on some containers' packets, so the "
+                "rule may match them by mistake; if a connection fails, `meshctl trace` finds the cause"
+            )
         yield Finding(MARKS, WARN, detail, show)

@@ -2,10 +2,11 @@
 
 A request that another host forwards to a local backend arrives on the network's bridge with the client's own
 address. A reverse-path filter would drop it, because this host's route to the client uses an uplink, or does
-not exist. So the request gets the mark bit RETURN, and routing rules send lookups with that bit to a table
-whose default route is the bridge.
+not exist. So the request gets the mark FORWARDED_REQUEST, and routing rules send lookups with that mark to a
+table whose default route is the bridge. They compare all of meshd's bits, because a container's packet that
+another program has marked would otherwise return to the bridge.
 
-One bit serves all networks, because each lookup also shows the network. The kernel's own lookups have the
+One mark serves all networks, because each lookup also shows the network. The kernel's own lookups have the
 bridge as their input interface. A firewall's lookup has ``lo``, and the backend's address as its source.
 
 No filter is turned off or skipped, and only frames from another host's entry MAC get the mark.
@@ -45,12 +46,12 @@ class ReturnPaths:
             self.routes.put("networks", self._routing_entries())
 
     def _routing_entries(self) -> Iterator[Entry]:
-        bit = marks.RETURN
+        mark = marks.FORWARDED_REQUEST
         for network, table in elements.assign_stable_numbers(self._subnets, RETURN_TABLES).items():
             bridge = names.bridge(network)
             for subnet in self._subnets[network]:
-                yield RoutingRule(subnet.version, table, iif=bridge, mark=bit, mask=bit)
-                yield RoutingRule(subnet.version, table, iif="lo", source=subnet, mark=bit, mask=bit)
+                yield RoutingRule(subnet.version, table, iif=bridge, mark=mark, mask=marks.ALL)
+                yield RoutingRule(subnet.version, table, iif="lo", source=subnet, mark=mark, mask=marks.ALL)
                 yield default_route_via_bridge(bridge, table, subnet.version)
 
 

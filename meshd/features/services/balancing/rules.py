@@ -31,11 +31,13 @@ the chain ``replies`` replaces each reply with a copy (``dup``) whose next hop i
 leads into the VXLAN device, where ``sending`` addresses the copy to the entry MAC. This ruleset has an ip and
 an ip6 table, because the inet family lacks ``dup``. With --host-access the copy enters the
 bridge through the host's own port. It has lost the mark that lets an isolated backend's packets through the
-policy barrier, so ``from_own`` records again that the reply has been judged.
+policy barrier, so ``from_own`` records again that the reply has been judged. It does the same for the other
+packets that the host routes for local endpoints, because another program may have overwritten their mark.
 
 The copy has its zone's number as its priority while it passes other programs' firewalls. After them, ``last``
-moves the number into the mark, which also survives the host's own port. Requests get the mark bit that
-returnpath.py needs, and get it again if a mangle rule has overwritten the mark, as wg-quick's does.
+moves the number into the mark, which also survives the host's own port. Requests get the mark that
+returnpath.py needs, and get it again if a mangle rule has overwritten it, as wg-quick's does. Other packets
+lose that mark if such a rule happens to set it.
 """
 
 import functools
@@ -74,6 +76,7 @@ _BRIDGE = """\
 
 	chain m_from_own {
 		ether daddr SERVICES_MAC meta priority set ACCEPTED_OUT
+		iifname . IPV saddr @m_macsV meta priority set ACCEPTED_OUT # with inet _policy
 		goto m_sending
 	}
 
@@ -136,6 +139,7 @@ _INET = """\
 	}
 
 	chain m_service {
+		meta priority ACCEPTED_OUT LABEL_OUT
 		meta priority set IPV daddr . meta l4proto . th dport map @m_sizesV jump m_draw
 		meta l4proto { tcp, udp } \
 dnat IPV to IPV daddr . meta l4proto . th dport . meta priority map @m_slotsV
@@ -148,6 +152,7 @@ dnat IPV to IPV daddr . meta l4proto . th dport . meta priority map @m_slotsV
 	}
 
 	chain m_published {
+		meta priority ACCEPTED_OUT LABEL_OUT
 		meta nfproto ipvV meta priority set meta l4proto . th dport map @m_port_sizesV jump m_draw
 		meta nfproto ipvV meta l4proto { tcp, udp } \
 dnat IPV to meta l4proto . th dport . meta priority map @m_port_slotsV
@@ -201,10 +206,11 @@ _PUBLISHED = """\
 	chain m_replies {
 		type filter hook prerouting priority dstnat + 10; policy accept;
 		iifname != "BRIDGES*" accept
+		meta mark & ALL_BITS == REQUEST_MARK ct original zone 0 UNMARK
 		ct original zone 0 accept
 		ct direction reply meta priority set ct original zone map @m_labelsV meta mark set OWN_MARK \
 dup to IPV saddr map @m_next_hopsV drop
-		meta mark & RETURN_MARK == 0 ether saddr @m_entriesV MARK_REQUEST
+		meta mark & ALL_BITS != REQUEST_MARK ether saddr @m_entriesV MARK_REQUEST
 	}
 
 	chain m_last {
@@ -313,6 +319,7 @@ def _render(text: str, versions: str = "46") -> str:
             lines.append(_VERSION.sub(version, one.replace("IPV", _FAMILIES[version][0])))
     constants = {
         "ACCEPTED_OUT": ACCEPTED_OUT,
+        "LABEL_OUT": marks.nft_set_label(marks.JUDGED_OUT),  # the slot's number will replace that priority
         "BRIDGES": names.BRIDGE,
         "PORTS": names.VETH,
         "CLIENT_LABEL": str(CLIENT_LABEL),
@@ -322,8 +329,9 @@ def _render(text: str, versions: str = "46") -> str:
         "VXLANS": names.VXLAN,
         "HEALTH_CHECK": HEALTH_CHECK,
         "OWN_MARK": f"{marks.OWN:#x}",
-        "RETURN_MARK": f"{marks.RETURN:#x}",
-        "MARK_REQUEST": f"{marks.clear_bits_statement(marks.ACCESS | marks.OWN)} | {marks.RETURN:#x}",
+        "ALL_BITS": f"{marks.ALL:#x}",
+        "REQUEST_MARK": f"{marks.FORWARDED_REQUEST:#x}",
+        "MARK_REQUEST": f"{marks.clear_bits_statement(marks.ALL)} | {marks.FORWARDED_REQUEST:#x}",
         "BOTH_MARKS": f"{marks.OWN | marks.RETURN:#x}",
         "UNMARK": marks.clear_bits_statement(marks.OWN | marks.RETURN),
         "SERVICES_MAC": text_mac(SERVICES_MAC),
