@@ -89,6 +89,7 @@ ALARMS = {
         "rival-lan-networks": "Two LAN networks allocate the same addresses.",
         "rival-networks": "Two networks share a VNI or a subnet, so no host can use both.",
         "router-advertisements": "An interface ignores router advertisements because this host forwards IPv6, so its learned routes and addresses expire.",
+        "subnet-diverted": "A routing rule, such as a VPN's, keeps this host's packets from a network's subnet.",
         "subnet-overlap": "A route of this host overlaps a network's subnet.",
         "twin-networks": "Two networks have the same name, and cannot be merged.",
         "withdrawn-networks": "A network or subnet was withdrawn, because the host that created it was expelled or is not admitted.",
@@ -100,6 +101,7 @@ ALARMS = {
     },
     "Other programs": {
         "client-port-blocked": "This host's firewall blocks the UDP port of a WireGuard client.",
+        "flowtable": "Another firewall offloads containers' connections to a flowtable, where they hang.",
         "forward-chain": "Another firewall drops containers' traffic, for example because it restricts outgoing traffic.",
         "kernel-fight": "Another program keeps changing meshd's kernel configuration.",
         "networkd": "systemd-networkd manages one of meshd's devices, which can disconnect containers.",

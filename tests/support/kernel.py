@@ -123,6 +123,9 @@ class FakeKernel:
     def routes(self, cluster_mark):
         return list(self.host_routes)
 
+    def diversions(self, ips):
+        return {}
+
     def default_routes(self):
         return list(self.default_hops)
 

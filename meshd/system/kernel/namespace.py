@@ -19,6 +19,7 @@ from meshd.core.plan.host.ownaddress import AddressCriteria
 from meshd.core.plan.objects import ContainerInterface, Finding, KernelDump, KernelObjects, Link, Route
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state import kubeservices
+from meshd.core.state.addresses.layout import Prefix
 from meshd.model import NetworkId
 from meshd.system.kernel import actual, failures
 from meshd.system.kernel.apply import Failures, KernelOpApplier
@@ -39,6 +40,7 @@ from meshd.system.kernel.firewall.packetwatch import PacketTracer
 from meshd.system.kernel.firewall.reinjection import Reinjection
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay, uplinks
+from meshd.system.kernel.host.diversions import Diversion, find_diversions
 from meshd.system.kernel.host.lanaddresses import LanAddresses
 from meshd.system.kernel.host.transit import ForwardingSysctls
 from meshd.system.kernel.host.underlay import DefaultRoute, HostRoute, Underlay
@@ -295,6 +297,10 @@ class Namespace:
     def routes(self, cluster_mark: str) -> list[HostRoute]:
         """Return the host's routes, except those of this cluster's networks. Raises KernelError."""
         return underlay.read_routes(self._netlink, cluster_mark)
+
+    def diversions(self, ips: Iterable[bytes]) -> dict[Prefix, Diversion]:
+        """Return the subnets of those containers that a routing rule cuts off. Raises KernelError."""
+        return find_diversions(self._netlink, ips)
 
     def default_routes(self) -> list[DefaultRoute]:
         """Return the next hops of the host's default routes, the preferred one first. Raises KernelError."""
