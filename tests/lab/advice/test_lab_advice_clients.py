@@ -116,3 +116,35 @@ def test_the_hints_lead_to_a_trace_that_sees_a_healthy_client_connect(site):
         advised(refusal("192.0.2.2 --port 90"), "trace from any container to the host's address")
         assert site.trace("web 192.0.2.2 --port 90")["ok"]
     assert watched(site)["verdict"] == f"{CLIENT} reaches 192.0.2.2 port 8080: it completed a handshake"
+
+
+ONLY_HOST1 = nft("host2", "inet", "input", "tcp dport 8080-8082 ip saddr != 192.0.2.1 drop", "")
+LEGACY = Breakage(
+    "host2: iptables-legacy -I INPUT -p tcp --dport 8080 -j DROP", "host2: iptables-legacy -F", ""
+)
+
+
+@pytest.mark.parametrize(
+    ("firewall", "named"),
+    [(ONLY_HOST1, "saddr != 192.0.2.1 drop.* in chain"), (LEGACY, "rule . of chain INPUT")],
+    ids=["nftables", "iptables-legacy"],
+)
+def test_the_input_rule_that_closes_a_published_port_is_named(site, firewall, named):
+    with site.broken(firewall):
+        wait_for("the port closes", NOTICED_S, lambda: not site.flows(CONNECTION))
+        found = watched(site)
+        assert re.match(f"host2 drops .*{named}", found["verdict"])
+        assert CLIENT in found["steps"][-1]["command"], "other clients stay locked out"
+        repair(site, found)
+        assert watched(site)["ok"]
+
+
+def test_a_fault_behind_an_accepting_firewall_is_named(site):
+    run(
+        site, f"host2: meshctl attach blue --netns {site.lab.container('mute')} --name mute --publish 8082:80"
+    )
+    with site.broken(ONLY_HOST1):
+        wait_for("the port closes", NOTICED_S, lambda: not site.flows(CONNECTION))
+        assert site.trace("web 192.0.2.2 --port 8080")["ok"]
+        found = site.trace("web 192.0.2.2 --port 8082")
+        assert found["verdict"].startswith("host2 forwards port 8082 to port 80 of mute, but ")

@@ -55,6 +55,12 @@ REASONS = (
         table=POLICY_TABLE,
     ),
     DropReason(
+        r"m_return",
+        "the host's firewall accepts them, but meshd has not set up their interface for published ports",
+        "see why: meshctl status",
+        table="_gate",
+    ),
+    DropReason(
         r"m_closed",
         "meshd's name server takes only DNS queries, and internal networks reach nothing else on the host",
         "to test the name server, trace it with --port 53 --udp",

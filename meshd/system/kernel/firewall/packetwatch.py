@@ -19,7 +19,8 @@ from typing import NamedTuple
 
 from meshd.core.plan.elements import PREFIX
 from meshd.core.plan.host.remedies import IPTABLES_TABLES
-from meshd.core.plan.names import MARK
+from meshd.core.plan.names import MARK, is_our_table
+from meshd.core.plan.reserved_numbers import GATE_MARKS, GATE_MAY_FRAGMENT
 from meshd.errors import KernelError
 from meshd.model import text_ip
 from meshd.system.kernel import failures
@@ -81,6 +82,8 @@ _ARP_CHAINS = {"arp_in": ("input", _FIRST), "arp_out": ("output", _FIRST)}
 # A trace does not count packets in its ingress and ARP chains. Those chains only make other programs' drops
 # at these hooks visible.
 _INGRESS = "ingress"
+# These chains replace an admitted packet for a published port with a copy (services/ports/gate.py).
+_GATE_CHAINS = (f"{PREFIX}judged", f"{PREFIX}copy")
 _BASE_CHAINS = {*_STAGES, *_INPUT_CHAIN, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
 
 
@@ -246,7 +249,9 @@ class PacketTracer:
         if any(chain["family"] == "arp" for chain in others):
             tables["arp"] = _ARP_CHAINS
         present = {name for _, name in socket.if_nameindex()}.intersection(devices)
-        if present and any(chain.get("hook") == _INGRESS for chain in others):
+        if present and any(
+            each.get("hook") == _INGRESS and not is_our_table(each["table"]) for each in others
+        ):
             listed = ", ".join(f'"{name}"' for name in sorted(present) if '"' not in name)
             tables["netdev"] = {_INGRESS: (f"{_INGRESS} devices = {{ {listed} }}", _FIRST)}
         return tables
@@ -351,6 +356,8 @@ class _FlowEvents:
 
     def reached(self, stage: str, event: _NftraceEvent) -> None:
         """Count a packet at the observation point ``stage``, and note its interface, fwmark and addresses."""
+        if event.number(NFTA_TRACE_MARK) & ~GATE_MAY_FRAGMENT in GATE_MARKS:
+            return  # the gate's copy, on its way back to where the packet has arrived already
         self.counts[stage] += 1
         device = event.number(NFTA_TRACE_OIF if stage in ("leaves", "port_out") else NFTA_TRACE_IIF)
         self.devices.setdefault(stage, set()).add(device)
@@ -402,6 +409,9 @@ def _group_by_flow(events: Iterator[_NftraceEvent | None], table: str) -> tuple[
             staged = chain in _STAGES or chain in _BRIDGE_STAGES
             if staged and event.number(NFTA_TRACE_TYPE) == NFT_TRACETYPE_POLICY:
                 trail.reached(chain, described.get(event.packet, event))
+        elif rule.table.endswith("_gate") and rule.chain in _GATE_CHAINS:
+            if rule.chain == _GATE_CHAINS[0] and rule.handle:  # the host's sockets do not get this packet
+                trail.counts -= Counter(["taken"])
         elif event.verdict >= 0 and not event.verdict & 0xFF:  # NF_DROP; the upper bits may hold a reason
             # Prefer another program's rule, because meshd's own may only pass that rule's failure on.
             if trail.drop is None or (trail.drop.table.startswith(MARK) and not rule.table.startswith(MARK)):
