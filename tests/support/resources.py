@@ -21,7 +21,7 @@ NOT_MESHDS = {
 }
 """The kernel's defaults, and what a lab's host has without meshd."""
 
-WHOLE_MARK_MAPS = re.compile(r"m_scopes|m_claimants|m_claimed|m_marked|m_entry_marks[46]")  # see marks.py
+WHOLE_MARK_MAPS = re.compile(r"m_scopes|m_claimants|m_claimed|m_marked|m_(entry_)?marks[46]")  # see marks.py
 ACCEPT_RULE = re.compile(r'meta mark & \w+ == (\w+)(?=.* comment "meshd: services")')  # its mask is wider
 
 NUMBERS = {
@@ -59,7 +59,8 @@ def _nftables(listing):
             yield from ((space, int(number)) for number in re.findall(pattern, body))
         for label in re.findall(r"meta priority set (\w+:\w+)", body):
             yield ResourceKind.PACKET_PRIORITY, parse_packet_priority(label)
-        yield from ((ResourceKind.MARK_BITS, bits) for bits in _mark_bits(body))
+        if not table.endswith("_gate"):  # it has whole marks
+            yield from ((ResourceKind.MARK_BITS, bits) for bits in _mark_bits(body))
         if "ct mark" in body:
             yield ResourceKind.LABEL, "the conntrack mark"
         for name, kind, rest in re.findall(r"\t(?:set|map) (\w+) \{\s+(type.*)([^}]*)", body):
@@ -105,4 +106,5 @@ def _devices(run):
     yield from ((ResourceKind.TC_PREFERENCE, int(each)) for each in re.findall(r"\bpref (\d+)", filters))
     # In classic BPF, the instruction after the load of the mark has the mask as its operand.
     for mask in re.findall(r"32 0 0 4294963220,\d+ \d+ \d+ (\d+)", filters):
-        yield ResourceKind.MARK_BITS, int(mask)
+        if int(mask) != WHOLE:  # the gate's filters compare whole marks
+            yield ResourceKind.MARK_BITS, int(mask)

@@ -66,17 +66,6 @@ REQUIRED = (
 CLSACT = Option("NET_SCH_INGRESS", "sch_ingress", _BARRIER)
 CLS_BPF = Option("NET_CLS_BPF", "cls_bpf", _BARRIER)
 MIRRED = Option("NET_ACT_MIRRED", "act_mirred", f"{_GATE}, and large UDP packets on narrow paths")
-# The fallback removes only the gate's statement, which closes the published ports.
-DUP = tuple(
-    Option(
-        f"NFT_DUP_IPV{version}", f"nft_dup_ipv{version}", f"{_GATE}, and {_REMOTE_CLIENTS}",
-        NftOptionUsage(
-            rf'\b(dup to {family} )|\bdup to {loopback} device "lo"', f"dup to {family} saddr", family,
-            fallback=r"\1",
-        ),
-    )
-    for version, family, loopback in ((4, "ip", "127.0.0.1"), (6, "ip6", "::1"))
-)  # fmt: skip
 TIMEOUTS = Option(
     "NF_CONNTRACK_TIMEOUT", "",
     "keeping idle half-closed connections longer than nf_conntrack_tcp_timeout_close_wait",
@@ -102,7 +91,13 @@ OPTIONAL = (
         "NF_CONNTRACK_ZONES", "", f"DNS names, network policy, and {_REMOTE_CLIENTS}",
         NftOptionUsage(r"\bct (original )?zone\b", "ct original zone set 1"),
     ),
-    *DUP,
+    Option("NFT_DUP_IPV4", "nft_dup_ipv4", f"{_GATE}, and {_REMOTE_CLIENTS}",
+           NftOptionUsage(r"\bdup to (ip |127)", "dup to ip saddr", "ip")),
+    Option(
+        "NFT_DUP_IPV6", "nft_dup_ipv6", f"{_GATE}, and {_REMOTE_CLIENTS}",
+        NftOptionUsage(r"\bdup to (ip6 |::)", "dup to ip6 saddr", "ip6")
+    ),
+    Option("NFT_FWD_NETDEV", "nft_fwd_netdev", _GATE, NftOptionUsage(r"\bfwd to ", 'fwd to "lo"', "netdev")),
     Option("NF_TABLES_ARP", "", "services' LAN addresses", NftOptionUsage(r"table arp ", "accept", "arp")),
     Option("NF_CONNTRACK_MARK", "", "WireGuard clients", NftOptionUsage(r"\bct mark\b", "ct mark set 1")),
     Option(
@@ -167,9 +162,10 @@ def apply_option_fallbacks(script: str, missing: Iterable[Option]) -> str:
 def option_probe_script(options: Iterable[Option]) -> str:
     """Return a script for `nft --check` that fails if the kernel lacks one of the options."""
     # Only a base chain needs the family's support, and only a regular chain accepts every statement.
+    hooks = {"netdev": 'ingress device "lo"'}
     return "".join(
         f"table {usage.family} meshd_trial{number} {{\n{usage.objects}\n"
-        f"chain m_base {{ type filter hook input priority 0; }}\n"
+        f"chain m_base {{ type filter hook {hooks.get(usage.family, 'input')} priority 0; }}\n"
         f"chain m_example {{\n{usage.example}\n}}\n}}\n"
         for number, option in enumerate(options)
         if (usage := option.nft)

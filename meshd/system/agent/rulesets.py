@@ -146,7 +146,7 @@ class Rulesets:
 
 
 def _in_writing_order(rulesets: Iterable[Ruleset]) -> list[Ruleset]:
-    return sorted(rulesets, key=lambda ruleset: not ruleset.goes_first)
+    return sorted(rulesets, key=lambda ruleset: not ruleset.restricts_others)
 
 
 def _is_lasting(error: KernelError) -> bool:

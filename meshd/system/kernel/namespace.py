@@ -87,7 +87,7 @@ class Namespace:
         )
         self.transit = ForwardingSysctls(self._netlink, self._firewall)  # IP forwarding
         self.barrier = BarrierFilterManager(self._netlink)  # the tc filters behind network policy
-        self.reinjection = Reinjection(self._netlink, self._firewall.socket.options)  # for the ports' gate
+        self.reinjection = Reinjection(self._netlink)  # the tc filters of the published ports' gate
         self.routing = Routing(self._netlink)  # the features' routing rules and routes
         self.tunnel_routes = TunnelRoutes(self._netlink, vxlan_port)  # the MTUs of tunnels on narrow paths
         self.names = NameServerAccess(self.openings, self._netlink)

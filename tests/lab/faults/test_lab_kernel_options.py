@@ -92,6 +92,24 @@ def test_without_log_statements_the_policy_is_enforced(lab1, new_network, attach
         is_well(host)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("pattern", "option"), [("dup to", "NFT_DUP_IPV4"), ("fwd to", "NFT_FWD_NETDEV")])
+def test_ports_stay_closed_if_the_kernel_cannot_let_the_firewall_judge(operator, pattern, option):
+    (host,) = operator.hosts(1)
+    with refusing(host, pattern):
+        host.run(
+            "nft",
+            "table inet site { chain input { type filter hook input priority 0; tcp dport 22 drop; }; }",
+        )
+        operator.attach(host, "web", "--publish", "8080:8000")
+        host.meshctl("service", "create", "blue", "web", "--port", "8000", "--publish", "8081:8000")
+        wait_for(f"status names {option}", NOTICED_S, lambda: option in str(host.status()["health"]))
+        for port in (8080, 8081):
+            assert ask(host.ns, host.address, port)[0] == "web"
+            with promise("the host's firewall closes published ports"):
+                assert ask(host.lab.lan, host.address, port) == "ConnectionRefusedError"
+
+
 @pytest.mark.parametrize("pattern", ["jhash", pytest.param("zone set", marks=pytest.mark.long)])
 def test_a_policy_that_the_kernel_cannot_load_cuts_its_endpoints_off(lab1, new_network, attach, pattern):
     (host,), network = lab1.hosts, new_network()

@@ -1,17 +1,16 @@
 """What meshd says about published ports that a host's firewall closes is true, and its commands open them."""
 
-import shutil
 from contextlib import closing
 
 import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from tests.support import debian
 from tests.support.advice import NOTICED_S
 from tests.support.published import LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
 from tests.support.safety import promise
 from tests.support.sockets import Server
+from tests.support.ufw import ufw_on
 
 OPEN, SOME, CLOSED = "open", "open to some", "closed"
 CLUSTER = "tcp dport 7947 accept; udp dport { 7947, 4789 } accept; meta l4proto ipv6-icmp accept"
@@ -150,28 +149,13 @@ def test_advice_for_iptables_rules(lab2, host, web, stack, backend):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_advice_for_ufw(lab2, host, web, stack):
-    root = lab2.dir / "ufw"
-    shutil.copytree(debian.unpack("bookworm", "ufw"), root, symlinks=True)
-    for each in (*root.glob("usr/share/ufw/iptables/*.rules"), root / "usr/share/ufw/ufw.conf"):
-        shutil.copy(each, root / "etc/ufw")
-    (root / "run").mkdir()
-    (root / "etc/ufw/applications.d/shop").write_text(
-        "[Shop]\ntitle=Shop\ndescription=Shop\nports=80,8080/tcp\n"
-    )
-    program = f"PYTHONPATH={root}/usr/lib/python3/dist-packages /usr/bin/python3 -B {root}/usr/sbin/ufw"
-
-    def run(host, script):
-        sh(host, f'ufw() {{ {program} --rootdir={root} --datadir={root} "$@"; }}\n{script}')
-
-    stack.callback(run, host, "ufw disable")
-    run(
-        host,
-        f"ufw allow 7947; ufw --force enable; mkdir {root}/saved; cp {root}/etc/ufw/user*.rules {root}/saved",
-    )
+    settings, run = stack.enter_context(ufw_on(lab2, host))
+    (settings / "applications.d/shop").write_text("[Shop]\ntitle=Shop\ndescription=Shop\nports=80,8080/tcp\n")
+    run(f"ufw allow 7947; ufw --force enable; cd {settings}; mkdir saved; cp user*.rules saved")
     for rules, state in UFW_RULES.items():
         lines = (f"ufw {each}" for each in rules.split("; ") if each)
-        run(host, "\n".join([f"cp {root}/saved/* {root}/etc/ufw", "ufw reload", *lines]))
-        check_advice(lab2, state, rules, run)
+        run("\n".join([f"cp {settings}/saved/* {settings}", "ufw reload", *lines]))
+        check_advice(lab2, state, rules, lambda _, script: run(script))
 
 
 @pytest.mark.long

@@ -41,6 +41,10 @@ exec {root}/usr/bin/ld.so --library-path {libraries} {root}/usr/sbin/nft "$@"
 OPEN_PORTS = manual.lines(manual.page("docs/operation/firewalls.md"), ".*7947")
 LET_OUT = "ufw route allow in on mo+ out on eth0"
 KEEP_IN = "ufw route deny in on mo+ out on eth0"
+OPEN_PUBLISHED_PORTS = (
+    "ufw allow 8080:8082/tcp; ufw allow 8080:8082/udp",
+    "firewall-cmd --permanent --add-port=8080-8082/tcp --add-port=8080-8082/udp",
+)
 HOSTS_GUIDE = manual.page("docs/guides/hosts.md")
 
 
@@ -103,8 +107,11 @@ def attach(lab: Lab, host: Host, name: str, *flags: str) -> Attached:
 
 
 def documented(program: str, *, outgoing: bool = False) -> str:
-    """Return the manual's commands that open meshd's ports, for incoming or for outgoing packets."""
-    opening = (line for line in OPEN_PORTS if line.startswith(program))
+    """Return the manual's commands that open meshd's ports, for incoming or for outgoing packets.
+
+    Those for incoming packets also open the ports that the tests publish.
+    """
+    opening = (line for line in (*OPEN_PORTS, *OPEN_PUBLISHED_PORTS) if line.startswith(program))
     return "\n".join(line for line in opening if (" out " in line) == outgoing)
 
 
@@ -230,12 +237,11 @@ def test_firewalld_the_printed_command_opens_a_closed_port_in_the_interfaces_zon
     def closed() -> dict[str, dict]:
         return {each["ports"]: each for each in site.host.get("closed-ports")}
 
-    work = "firewall-cmd --permanent --zone=work"
+    work = "firewall-cmd --permanent --zone=work"  # the default zone, which opens the ports, has no say
     start_firewalld(
         site,
         documented("firewall-cmd").replace("--add-port=7947/tcp", "--zone=work --add-port=7947/tcp"),
         f"{work} --add-interface=eth0",
-        "firewall-cmd --permanent --add-port=8080/tcp  # the default zone has no say",
         f"{work} --add-rich-rule 'rule port port=8081 protocol=tcp reject'",
         f"{work} --add-rich-rule 'rule family=ipv4 source address=10.9.0.0/16 port port=8082 protocol=tcp accept'",
         f"{work} --add-service=http",
@@ -525,11 +531,7 @@ def test_published_ports_behind_a_firewalld_policy_that_denies_outgoing_traffic(
 @pytest.mark.remedy("forward-chain")
 @pytest.mark.parametrize("decision", ["the printed command", "one port", "closed"])
 def test_ufw_that_denies_outgoing_traffic_keeps_containers_in(site: Site, decision: str) -> None:
-    site.system.sh(
-        "\n".join(
-            [documented("ufw"), documented("ufw", outgoing=True), "ufw allow 8080", "ufw --force enable"]
-        )
-    )
+    site.system.sh("\n".join([documented("ufw"), documented("ufw", outgoing=True), "ufw --force enable"]))
     all_works(site)
     site.system.sh("ufw default deny outgoing")
     wait_for("the alarm", lambda: "outgoing traffic" in site.host.meshctl("status").stdout, NOTICED_S)

@@ -45,7 +45,13 @@ import re
 
 from meshd.core.plan import marks, names
 from meshd.core.plan.elements import SetSpec
-from meshd.core.plan.reserved_numbers import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK, TRESPASS_LABEL
+from meshd.core.plan.reserved_numbers import (
+    ACCEPTED_OUT,
+    ADMITTED_LABEL,
+    CLIENT_LABEL,
+    HEALTH_CHECK,
+    TRESPASS_LABEL,
+)
 from meshd.core.plan.rulesets import OnAttach, Ruleset
 from meshd.core.plan.service_devices import SERVICES_MAC, forwarding_source_mac
 from meshd.features.services.balancing import poolrules
@@ -116,7 +122,12 @@ _INET = """\
 		tcp flags & syn == 0 IPV saddr . tcp sport . IPV daddr . tcp dport @m_endedV goto m_ended
 		iifname . IPV daddr @m_reachableV goto m_service
 		iifname "BRIDGES*" IPV daddr @m_lanV accept
+		iifname != "BRIDGES*" goto m_gated # with ip _gate
 		jump m_host_port
+	}
+
+	chain m_gated {
+		ct label ADMITTED_LABEL jump m_host_port
 	}
 
 	chain m_lan_address {
@@ -320,6 +331,7 @@ def _render(text: str, versions: str = "46") -> str:
     constants = {
         "ACCEPTED_OUT": ACCEPTED_OUT,
         "LABEL_OUT": marks.nft_set_label(marks.JUDGED_OUT),  # the slot's number will replace that priority
+        "ADMITTED_LABEL": str(ADMITTED_LABEL),
         "BRIDGES": names.BRIDGE,
         "PORTS": names.VETH,
         "CLIENT_LABEL": str(CLIENT_LABEL),

@@ -10,12 +10,14 @@ therefore lets a connection's first packet arrive twice:
 3. A tc filter moves the copy to the interface on which the packet arrived (firewall/reinjection.py). This
    time, chain ``arriving`` labels the connection as admitted.
 
-While these tables exist, meshd's DNAT rules require that label. So a missing filter or set element closes a
+While these tables are wanted, meshd's DNAT rules require that label. So a missing table or filter closes a
 port. Packets from the host itself and from meshd's containers need no label.
 
 ``judged`` is a filter chain, because all nat chains run at priority 100, and a firewall's may run later. It
 has the last priority before conntrack stores an IPv6 connection. It never copies a copy, which could loop.
-``dup`` sets IPv4's DF flag, so a bit of the copy's mark has it cleared again (plan/firewall.py).
+
+``dup`` sets IPv4's DF flag, so a datagram too large for the network would be lost. Linux 7 lets only a netdev
+ingress chain clear that flag. So the copy of a packet without it passes the loopback device twice.
 """
 
 import time
@@ -26,7 +28,7 @@ from ipaddress import ip_network
 import trio
 
 from meshd.config import EVENT_SETTLE_S
-from meshd.core.plan import names, publish, reserved_numbers
+from meshd.core.plan import marks, names, publish, reserved_numbers
 from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS, Elements, SetElementKey, SetSpec
 from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.plan.rulesets import Changes, Ruleset
@@ -72,6 +74,14 @@ _CHAINS = """\
 _MAY_FRAGMENT = (
     f"\t\tip frag-off & 0x4000 == 0 meta mark set meta mark | {reserved_numbers.GATE_MAY_FRAGMENT:#x}\n"
 )
+_CLEAR_DF = f"""\
+	chain m_may_fragment {{
+		type filter hook ingress device "lo" priority -500; policy accept;
+		meta priority {reserved_numbers.ADMITTED} meta mark & {reserved_numbers.GATE_MAY_FRAGMENT:#x} != 0 \
+ip frag-off set ip frag-off & 0xbfff {marks.clear_bits_statement(reserved_numbers.GATE_MAY_FRAGMENT)} \
+fwd to "lo"
+	}}
+"""
 
 
 class Gate(Ruleset):
@@ -81,7 +91,7 @@ class Gate(Ruleset):
     before the answer is known.
     """
 
-    goes_first = True
+    restricts_others = True
 
     def __init__(self, cluster: Cluster) -> None:
         sets: dict[str, SetSpec] = {}
@@ -92,7 +102,7 @@ class Gate(Ruleset):
             sets[f"marks{version}"] = SetSpec(family, ("ifname",), ("mark",))
             sets[f"lookalikes{version}"] = SetSpec(family, ("ifname",))  # foreign devices named like bridges
         chains = {family: _render_chains(version) for version, (family, _, _) in _FAMILIES.items()}
-        super().__init__("gate", sets, chains, on_attach=self._attaching)
+        super().__init__("gate", sets, {**chains, "netdev": _CLEAR_DF}, on_attach=self._attaching)
         self._cluster = cluster
         self._is_check_queued = False
         self._has_new_devices = False
@@ -227,12 +237,14 @@ class Gate(Ruleset):
         numbered = assign_stable_numbers(
             (index.to_bytes(4) for index in devices), reserved_numbers.GATE_MARKS
         )
-        marks = {int.from_bytes(index): mark for index, mark in numbered.items()}
-        kernel.set_filters(marks, rewrite=rewrite)
+        by_index = {int.from_bytes(index): mark for index, mark in numbered.items()}
+        kernel.set_filters(by_index, rewrite=rewrite)
         found: Elements = {}
         for version in _FAMILIES:
             name = f"marks{version}"
-            found |= {self.key(name, devices[index]): self.value(name, mark) for index, mark in marks.items()}
+            found |= {
+                self.key(name, devices[index]): self.value(name, mark) for index, mark in by_index.items()
+            }
             lookalikes = names.similar_foreign_names(devices.values())
             found |= {self.key(f"lookalikes{version}", each): b"" for each in lookalikes}
         return found

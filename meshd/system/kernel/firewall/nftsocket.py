@@ -33,6 +33,8 @@ class NftSocket:
     def __init__(self, own_events: OwnEvents) -> None:
         self._own_events = own_events
         self.options = NftOptionDetector(own_events)
+        # The names and families of the wanted tables that restrict others (Ruleset.restricts_others).
+        self.restricting: set[tuple[str, str]] = set()
         self._netlink: netlink.Netlink | None = None
         # The value that we expect the kernel's nftables transaction counter to have. Any other value means
         # that another program made a change.

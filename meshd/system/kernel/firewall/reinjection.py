@@ -5,23 +5,20 @@ from collections.abc import Mapping
 
 from meshd.core.plan import guard
 from meshd.core.plan.barrier import FilterAttachPoint, mark_match_program
-from meshd.core.plan.kerneloptions import CLSACT, DUP, MissingOptionError
-from meshd.core.plan.reserved_numbers import GATE_MAY_FRAGMENT, GATE_PREFERENCE
+from meshd.core.plan.kerneloptions import CLSACT
+from meshd.core.plan.reserved_numbers import GATE_PREFERENCE
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.firewall import tcfilters
-from meshd.system.kernel.firewall.nftoptions import NftOptionDetector
 from meshd.system.kernel.netlink.netlink import Netlink
 
 _LOOPBACK = 1  # its ifindex in every namespace
-_MARK_MASK = 0xFFFF_FFFF ^ GATE_MAY_FRAGMENT
 
 
 class Reinjection:
     """Keeps the tc filters that move marked packets from the loopback device to an interface's ingress."""
 
-    def __init__(self, link: Netlink, options: NftOptionDetector) -> None:
+    def __init__(self, link: Netlink) -> None:
         self._link = link
-        self._options = options
 
     def interfaces(self) -> dict[int, str]:
         """Return the interfaces on which clients' packets can enter the IP stack, by ifindex."""
@@ -48,7 +45,7 @@ class Reinjection:
                 for index in have.keys() - marks.keys()
             ]
         )
-        programs = {index: mark_match_program(mark, _MARK_MASK) for index, mark in marks.items()}
+        programs = {index: mark_match_program(mark, 0xFFFF_FFFF) for index, mark in marks.items()}
         answers = self._link.transact(
             [
                 tcfilters.add_filter_request(
@@ -64,8 +61,6 @@ class Reinjection:
         )
         refusals = [each for each in answers if each and each.errno != errno.ENODEV]  # it has just vanished
         tcfilters.raise_redirect_error("the tc filters on lo", refusals)
-        if marks and (lacking := [each for each in self._options.missing if each in DUP]):
-            raise MissingOptionError(lacking)  # the filters get no packets
 
 
 def _slot(index: int) -> FilterAttachPoint:
