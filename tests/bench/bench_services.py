@@ -1,10 +1,11 @@
 """The cost of services, and how fast they follow their backends. Prints; asserts nothing.
 
-python tests/bench/bench_services.py [packets] [scale] [published] [updates] [reaction] [endings]
+python tests/bench/bench_services.py [packets] [scale] [published] [firewall] [updates] [reaction] [endings]
 
   packets    CPU time of a round trip through a service, and beside one, against hosts without services
   scale      CPU time of a packet, a connection and a change among 10,000 services, against 10
   published  requests per second and CPU time through a published port, against HAProxy in TCP mode on that host
+  firewall   CPU time of a published port whose connections the host's firewall judges, against one that skips it
   updates    requests lost in a rolling update of 10 backends, and while all daemons restart
   reaction   time until no new connection on 16 hosts goes to a drained, sick or hung backend, or to a dead host
   endings    time until each host knows that a container has ended or a path is cut, and connections lost after that
@@ -16,6 +17,8 @@ that host gets a core of its own, which leaves out the extra work on the backend
 connection, HAProxy has to wake up for every message, which explains part of that result. The single DNAT rule
 masquerades. The largest cost of a published request is that the backend's host routes and tracks both
 directions, so that replies return through the called host.
+
+In ``firewall``, both hosts have the same firewall. One got it after its daemon had stopped, and so has no gate.
 
 The manual has five rounds of ``endings``. That part does not count a connection that starts before the host
 has updated its kernel: it can still choose the lost backend, and its second SYN goes to another one.
@@ -61,6 +64,15 @@ table ip plain {{
     chain post {{ type nat hook postrouting priority srcnat; ip daddr {backend} masquerade; }}
 }}
 """
+INPUT_RULES = """
+table inet host {
+    chain input {
+        type filter hook input priority 0; policy drop;
+        ct state established,related accept
+        iif lo accept
+        tcp dport { 22, 8080, 8081 } accept
+    }
+}"""
 HANG = "table ip hang { chain input { type filter hook input priority 0; tcp dport 8000 drop; }; }"
 CUT = """\
 table bridge cut {{
@@ -405,6 +417,32 @@ def load(what, ways):
     print(f"{what:<58} {lost} of {total.total()} requests lost {dict(total)}  target: 0", flush=True)
 
 
+def firewall(stack, _):
+    ways = {"a container's port": [], "a service's port": []}
+    for is_judged in (True, False):
+        site = Site(stack, 1)
+        (host,) = site.hosts
+        if is_judged:
+            host.run("nft", INPUT_RULES).check_returncode()
+        server = site.lab.container("server")
+        found = host.json("attach", "blue", "--netns", server, "--publish", f"8080:{TRIPS_PORT}")
+        backend = site.attach(host, "web")
+        site.create("web", "web", TRIPS_PORT, published=[f"8081:{TRIPS_PORT}"])
+        site.wait_ready("web", 1)
+        host.stop()
+        if not is_judged:
+            host.run("nft", INPUT_RULES).check_returncode()
+        servers = ((server, found["ips"][0].partition("/")[0], 8080), (backend.ns, backend.ip, 8081))
+        for pairs, (ns, ip, port) in zip(ways.values(), servers, strict=True):
+            pairs.append(f"{site.lab.lan},{ns},{ip},{wires.address(1)},{port}")
+    for kind, what, target in (("rr", "round trip", 1.0), ("crr", "new connection", 1.15)):
+        for way, pairs in ways.items():
+            command = [trips_program(site.folder), kind, "100", "101", *pairs]
+            lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+            judged, skipping = ([int(ns) / 1000 for ns in line.split()] for line in lines)
+            print_ratio(f"{what} to {way}", judged, skipping, "us", target)
+
+
 def updates(stack, _):
     site = Site(stack, 3)
     hosts = [site.hosts[number % 3] for number in range(10)]
@@ -584,7 +622,7 @@ def endings(stack, options):
         print(f"{what + ', lost once it was known':<50} {outcomes}  target: 0")
 
 
-PARTS = {part.__name__: part for part in (packets, scale, published, updates, reaction, endings)}
+PARTS = {part.__name__: part for part in (packets, scale, published, firewall, updates, reaction, endings)}
 
 
 def main():
