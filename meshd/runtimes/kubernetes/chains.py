@@ -10,7 +10,7 @@ drop unmarked frames, such as those with link-local addresses, or all of them if
 table is missing. ``sent`` runs late, because other rules overwrite the mark. By then, the chain ``uplink`` of
 plan/firewall.py may have changed a reply's source.
 
-``bridged``: clears RETURN, which another program's mark may have, because the filters refuse it (marks.py).
+``bridged``, ``routed``: clear RETURN, which another program may have set and the filters refuse (marks.py).
 
 ``delivered``: meshd's services send a copy of a backend's reply with the pod's MAC, but without its mark.
 
@@ -109,6 +109,7 @@ _BRIDGE = f"""
 
 	chain m_routed {{
 		type filter hook input priority 10; policy accept;
+		iifname @m_closed_out {marks.clear_bits_statement(marks.RETURN)}
 		meta mark & {marks.POD_OUT} == 0 iifname @m_closed_out jump m_unjudged
 	}}
 

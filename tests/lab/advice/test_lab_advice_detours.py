@@ -1,12 +1,12 @@
 """`status` reports a VPN's route and a flowtable that cut containers off, and its commands end that."""
 
-import subprocess
 from contextlib import closing
 
 import pytest
 
 from meshctl.lab import wires
 from tests.support import advice
+from tests.support.flowtables import skip_without_flowtables
 from tests.support.sockets import SILENCE_S, Server, ask, connect, exchange
 from tests.support.uplinks import sh
 
@@ -15,16 +15,9 @@ pytestmark = pytest.mark.long
 LAN = [wires.address(wires.GATEWAY_NUMBER, version) for version in (4, 6)]
 SUBNETS = ("--subnet", "10.1.0.0/24", "--subnet", "fd00:1::/64")
 FLOWTABLE = """table inet router {
-    flowtable quick { hook ingress priority 0; devices = { DEVICE }; }
+    flowtable quick { hook ingress priority 0; devices = { eth0 }; }
     chain through { type filter hook forward priority 0; meta l4proto { tcp, udp } flow add @quick; }
 }"""
-
-
-@pytest.fixture
-def flowtables():
-    trial = FLOWTABLE.replace("DEVICE", "lo").encode()
-    if subprocess.run(["unshare", "--net", "nft", "-f", "-"], input=trial, check=False).returncode:
-        pytest.skip("needs a kernel with flowtables")
 
 
 @pytest.mark.remedy("subnet-diverted")
@@ -45,7 +38,8 @@ def test_a_vpns_route_that_covers_a_network(operator, stack):
 @pytest.mark.guest
 @pytest.mark.timeout(900)
 @pytest.mark.remedy("flowtable")
-def test_a_flowtable_on_the_uplink(flowtables, operator, stack):
+def test_a_flowtable_on_the_uplink(operator, stack):
+    skip_without_flowtables()
     (host,) = operator.hosts(1, *SUBNETS)
     lan = operator.lab.lan
     web = operator.attach(host, "web", "--publish", "8080:8000")
@@ -62,7 +56,7 @@ def test_a_flowtable_on_the_uplink(flowtables, operator, stack):
             return False
 
     assert all(map(talks, calls))
-    wires.nft(host.ns, FLOWTABLE.replace("DEVICE", "eth0"))
+    wires.nft(host.ns, FLOWTABLE)
     assert not talks(calls[0])
     advice.run(host, advice.printed(host, r"the flowtable inet router quick makes .* configuration: (.*)"))
     assert all(map(talks, calls))

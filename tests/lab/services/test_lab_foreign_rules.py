@@ -212,7 +212,7 @@ def test_a_vpns_mark_still_selects_the_route_of_a_containers_packets(lab2, scene
     """The routing rule stands for a VPN that takes all packets without its mark."""
     scene.foreign("filter", "prerouting", -150, f'iifname "mo*" meta mark set {MULLVAD}')
     scene.policy("allow", "--from", "*", "--to", "*")
-    scene.policy("isolate", "--ingress", "--egress")
+    scene.policy("isolate", "--ingress")
     host, bridge = lab2.hosts[1], names.BRIDGE + scene.backend.devices
     for ip, lan in zip(("ip -4", "ip -6"), LAN, strict=True):
         sh(host.ns, f"{ip} rule add priority 100 to {lan} iif {bridge} fwmark {MULLVAD} lookup main")

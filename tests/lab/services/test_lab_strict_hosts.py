@@ -142,7 +142,7 @@ def test_a_strict_reverse_path_filter_passes_published_ports(lab2, site, new_net
 def test_host_access_marks_packets_only_while_a_filter_needs_it(lab2, site, new_network, attach, undo):
     def marks():
         shown = host.run("sh", "-c", "ip rule; ip -6 rule; nft list tables").stdout
-        return shown.count("/0x88000000"), "meshd_access" in shown
+        return shown.count("/0x80001000") + shown.count("/0x88001000"), "meshd_access" in shown
 
     host, network = lab2.hosts[1], new_network("--ipv6", "--host-access")
     set_br_netfilter(lab2, False)
