@@ -21,7 +21,9 @@ NOT_MESHDS = {
 }
 """The kernel's defaults, and what a lab's host has without meshd."""
 
-WHOLE_MARK_MAPS = re.compile(r"m_scopes|m_claimants|m_claimed|m_marked|m_(entry_)?marks[46]")  # see marks.py
+WHOLE_MARK_MAPS = re.compile(
+    r"m_scopes|m_claimants|m_claimed|m_marked|m_entry_marks[46]|m_marks"
+)  # see marks.py
 ACCEPT_RULE = re.compile(r'meta mark & \w+ == (\w+)(?=.* comment "meshd: services")')  # its mask is wider
 
 NUMBERS = {

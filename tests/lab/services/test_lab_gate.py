@@ -51,6 +51,10 @@ table inet office {{
         ip saddr {HOST2[0]} th dport 8030-8032 accept
         ip6 saddr {HOST2[1]} th dport 8030-8032 accept
     }}
+    chain vpn {{
+        type route hook output priority mangle;
+        oif lo meta mark set 0x6d6f6c65
+    }}
     chain bans {{
         type filter hook input priority 300;
         ip saddr @banned4 th dport 8040-8042 drop

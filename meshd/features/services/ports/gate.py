@@ -7,8 +7,10 @@ therefore lets a connection's first packet arrive twice:
    passes the hook ``input``, where every firewall judges it.
 2. If they all accept it, chain ``judged`` sends a copy to the loopback device, which even a firewall for
    outgoing packets allows, and drops the packet before conntrack has stored it.
-3. A tc filter moves the copy to the interface on which the packet arrived (firewall/reinjection.py). This
-   time, chain ``arriving`` labels the connection as admitted.
+3. The copy's priority numbers the interface on which the packet arrived. Chain ``returning`` moves that
+   number into the mark, now that no other program's rule can overwrite it, and sends the copy out again.
+4. A tc filter for that mark moves the copy to the interface (firewall/reinjection.py). This time, chain
+   ``arriving`` labels the connection as admitted.
 
 While these tables are wanted, meshd's DNAT rules require that label. So a missing table or filter closes a
 port. Packets from the host itself and from meshd's containers need no label.
@@ -16,8 +18,8 @@ port. Packets from the host itself and from meshd's containers need no label.
 ``judged`` is a filter chain, because all nat chains run at priority 100, and a firewall's may run later. It
 has the last priority before conntrack stores an IPv6 connection. It never copies a copy, which could loop.
 
-``dup`` sets IPv4's DF flag, so a datagram too large for the network would be lost. Linux 7 lets only a netdev
-ingress chain clear that flag. So the copy of a packet without it passes the loopback device twice.
+``dup`` sets IPv4's DF flag, so a datagram that is too large for the network would be lost. ``returning``
+clears the flag again, which Linux 7 allows only in a netdev chain.
 """
 
 import time
@@ -28,9 +30,17 @@ from ipaddress import ip_network
 import trio
 
 from meshd.config import EVENT_SETTLE_S
-from meshd.core.plan import marks, names, publish, reserved_numbers
+from meshd.core.plan import names, publish
 from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS, Elements, SetElementKey, SetSpec
 from meshd.core.plan.portranges import PortRangeMapping
+from meshd.core.plan.reserved_numbers import (
+    ADMITTED,
+    ADMITTED_LABEL,
+    GATE_COPY,
+    GATE_MAY_FRAGMENT,
+    GATE_NUMBERS,
+    JUDGING_LABEL,
+)
 from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.core.state.families import ip_version_of
 from meshd.errors import KernelError
@@ -62,24 +72,26 @@ _CHAINS = """\
 	}}
 
 	chain m_return {{
-		meta priority != {admitted} meta mark set iifname map @m_marks{version} goto m_copy
+		meta priority != {admitted} meta priority set iifname map @m_numbers{version} goto m_copy
 		drop
 	}}
 
 	chain m_copy {{
+		meta mark set {copy_mark:#x}
 {may_fragment}\
-		meta priority set {admitted} dup to {loopback} device "lo" drop
+		dup to {loopback} device "lo" drop
 	}}
 """
-_MAY_FRAGMENT = (
-    f"\t\tip frag-off & 0x4000 == 0 meta mark set meta mark | {reserved_numbers.GATE_MAY_FRAGMENT:#x}\n"
-)
-_CLEAR_DF = f"""\
-	chain m_may_fragment {{
+_MAY_FRAGMENT = f"\t\tip frag-off & 0x4000 == 0 meta mark set {GATE_COPY | GATE_MAY_FRAGMENT:#x}\n"
+_NETDEV = f"""\
+	chain m_loopback {{
 		type filter hook ingress device "lo" priority -500; policy accept;
-		meta priority {reserved_numbers.ADMITTED} meta mark & {reserved_numbers.GATE_MAY_FRAGMENT:#x} != 0 \
-ip frag-off set ip frag-off & 0xbfff {marks.clear_bits_statement(reserved_numbers.GATE_MAY_FRAGMENT)} \
-fwd to "lo"
+		meta priority != 0:0 meta priority @m_copies goto m_returning
+	}}
+
+	chain m_returning {{
+		meta mark & {GATE_MAY_FRAGMENT:#x} != 0 ip frag-off set ip frag-off & 0xbfff
+		meta mark set meta priority map @m_marks meta priority set {ADMITTED} fwd to "lo"
 	}}
 """
 
@@ -94,15 +106,18 @@ class Gate(Ruleset):
     restricts_others = True
 
     def __init__(self, cluster: Cluster) -> None:
-        sets: dict[str, SetSpec] = {}
+        sets = {
+            "copies": SetSpec("netdev", ("classid",)),  # the interfaces' numbers
+            "marks": SetSpec("netdev", ("classid",), ("mark",)),  # maps each to itself, in the other type
+        }
         for version, (family, address, _) in _FAMILIES.items():
             # The ranges in one set must not overlap, but an endpoint's and a service's can.
             ports = SetSpec(family, (address, "inet_proto", "inet_service"), interval=True)
             sets |= {f"endpoint_ports{version}": ports, f"service_ports{version}": ports}
-            sets[f"marks{version}"] = SetSpec(family, ("ifname",), ("mark",))
+            sets[f"numbers{version}"] = SetSpec(family, ("ifname",), ("classid",))
             sets[f"lookalikes{version}"] = SetSpec(family, ("ifname",))  # foreign devices named like bridges
         chains = {family: _render_chains(version) for version, (family, _, _) in _FAMILIES.items()}
-        super().__init__("gate", sets, {**chains, "netdev": _CLEAR_DF}, on_attach=self._attaching)
+        super().__init__("gate", sets, {**chains, "netdev": _NETDEV}, on_attach=self._attaching)
         self._cluster = cluster
         self._is_check_queued = False
         self._has_new_devices = False
@@ -234,19 +249,17 @@ class Gate(Ruleset):
 
     def _serve_interfaces(self, kernel: Reinjection, *, rewrite: bool) -> Elements:
         devices = kernel.interfaces()
-        numbered = assign_stable_numbers(
-            (index.to_bytes(4) for index in devices), reserved_numbers.GATE_MARKS
-        )
-        by_index = {int.from_bytes(index): mark for index, mark in numbered.items()}
-        kernel.set_filters(by_index, rewrite=rewrite)
+        numbered = assign_stable_numbers((index.to_bytes(4) for index in devices), GATE_NUMBERS)
+        numbers = {int.from_bytes(index): number for index, number in numbered.items()}
+        kernel.set_filters(numbers, rewrite=rewrite)
         found: Elements = {}
-        for version in _FAMILIES:
-            name = f"marks{version}"
-            found |= {
-                self.key(name, devices[index]): self.value(name, mark) for index, mark in by_index.items()
-            }
-            lookalikes = names.similar_foreign_names(devices.values())
-            found |= {self.key(f"lookalikes{version}", each): b"" for each in lookalikes}
+        for index, number in numbers.items():
+            found[self.key("copies", number)] = b""
+            found[self.key("marks", number)] = self.value("marks", number)
+            for version in _FAMILIES:
+                found[self.key(f"numbers{version}", devices[index])] = self.value(f"numbers{version}", number)
+                if names.similar_foreign_names([devices[index]]):
+                    found[self.key(f"lookalikes{version}", devices[index])] = b""
         return found
 
 
@@ -267,8 +280,9 @@ def _render_chains(version: int) -> str:
         family=family,
         loopback=loopback,
         bridges=names.BRIDGE,
-        admitted=reserved_numbers.ADMITTED,
-        admitted_label=reserved_numbers.ADMITTED_LABEL,
-        judging_label=reserved_numbers.JUDGING_LABEL,
+        admitted=ADMITTED,
+        admitted_label=ADMITTED_LABEL,
+        judging_label=JUDGING_LABEL,
+        copy_mark=GATE_COPY,
         may_fragment=_MAY_FRAGMENT if version == 4 else "",
     )

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from meshd.core.plan.elements import PREFIX
 from meshd.core.plan.host.remedies import IPTABLES_TABLES
 from meshd.core.plan.names import MARK, is_our_table
-from meshd.core.plan.reserved_numbers import GATE_MARKS, GATE_MAY_FRAGMENT
+from meshd.core.plan.reserved_numbers import GATE_COPY, GATE_MAY_FRAGMENT, GATE_NUMBERS
 from meshd.errors import KernelError
 from meshd.model import text_ip
 from meshd.system.kernel import failures
@@ -356,12 +356,13 @@ class _FlowEvents:
 
     def reached(self, stage: str, event: _NftraceEvent) -> None:
         """Count a packet at the observation point ``stage``, and note its interface, fwmark and addresses."""
-        if event.number(NFTA_TRACE_MARK) & ~GATE_MAY_FRAGMENT in GATE_MARKS:
+        mark = event.number(NFTA_TRACE_MARK)
+        if mark & ~GATE_MAY_FRAGMENT == GATE_COPY or mark in GATE_NUMBERS:
             return  # the gate's copy, on its way back to where the packet has arrived already
         self.counts[stage] += 1
         device = event.number(NFTA_TRACE_OIF if stage in ("leaves", "port_out") else NFTA_TRACE_IIF)
         self.devices.setdefault(stage, set()).add(device)
-        self.marks[stage] = event.number(NFTA_TRACE_MARK)
+        self.marks[stage] = mark
         if stage == "port_in":
             self.to_mac = event.attrs.get(NFTA_TRACE_LL_HEADER, b"")[:6].hex(":")
         header = event.attrs.get(NFTA_TRACE_NETWORK_HEADER, b"")
