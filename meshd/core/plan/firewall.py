@@ -54,8 +54,8 @@ network and podman's bridge, podman has a rule for the same port, and at equal p
 created last would win. A neighbour's packet for 127.0.0.0/8 is not translated, so the kernel drops it.
 
 ``gated``: if the host has a firewall, only the connections that it accepts reach a published port
-(services/ports/gate.py). Chain ``raw`` clears the gate's mark, because a nat chain would miss the copies of
-the other datagrams in a flow's first burst.
+(services/ports/gaterules.py). Chain ``raw`` clears the gate's mark, because a nat chain would miss the
+copies of the other datagrams in a flow's first burst.
 
 ``trespass``: the kernel accepts a packet for any of the host's addresses on any interface. So this chain
 labels the connections from a public interface to a private address of another one, and they skip the ports

@@ -239,6 +239,8 @@ def test_published_ports_get_the_verdict_of_the_hosts_programs(site, firewall):
     check_verdicts(site)
     assert not gate_objects(other)
     host.kill()
+    if firewall == "nftables":  # a saved ruleset works too
+        sh(host.ns, 'saved=$(nft list ruleset); printf "flush ruleset\\n%s\\n" "$saved" | nft -f -')
     check_verdicts(site)
     for ip, client in ((V4, LAN_V4), (V6, LAN_V6)):
         assert [ask(site.lab.lan, ip, ECHO, each) for each in KINDS] == [("web", client)] * 2

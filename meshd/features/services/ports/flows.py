@@ -23,7 +23,7 @@ class TrafficKind(Enum):
     CALLED = "containers' connections to port {port} of {owner}"
     FORWARDED = "the clients that other hosts forward to {owner}"
     CHECKED = "the health checks of {owner}"
-    ADMITTED = "the packets on lo that admit clients to published ports"  # gate.py
+    ADMITTED = "the packets on lo that admit clients to published ports"  # gaterules.py
     # These two concern only networks with host access, and only reverse-path rules (hostaccess.py).
     SENT = "containers' packets from {owner}"
     FROM_HOST = "this host's own packets into {owner}"

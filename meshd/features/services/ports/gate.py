@@ -1,26 +1,4 @@
-"""The gate: gives a published port the verdict that the host's firewall gives a program on that port.
-
-DNAT precedes the hook ``input``, so a translated packet never meets the rules that protect the host. The gate
-therefore lets a connection's first packet arrive twice:
-
-1. Chain ``arriving`` translates its destination to itself, which keeps all other DNAT rules away. The packet
-   passes the hook ``input``, where every firewall judges it.
-2. If they all accept it, chain ``judged`` sends a copy to the loopback device, which even a firewall for
-   outgoing packets allows, and drops the packet before conntrack has stored it.
-3. The copy's priority numbers the interface on which the packet arrived. Chain ``returning`` moves that
-   number into the mark, now that no other program's rule can overwrite it, and sends the copy out again.
-4. A tc filter for that mark moves the copy to the interface (firewall/reinjection.py). This time, chain
-   ``arriving`` labels the connection as admitted.
-
-While these tables are wanted, meshd's DNAT rules require that label. So a missing table or filter closes a
-port. Packets from the host itself and from meshd's containers need no label.
-
-``judged`` is a filter chain, because all nat chains run at priority 100, and a firewall's may run later. It
-has the last priority before conntrack stores an IPv6 connection. It never copies a copy, which could loop.
-
-``dup`` sets IPv4's DF flag, so a datagram that is too large for the network would be lost. ``returning``
-clears the flag again, which Linux 7 allows only in a netdev chain.
-"""
+"""Keeps the gate (gaterules.py) in step with the host's published ports, firewalls and interfaces."""
 
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -31,20 +9,14 @@ import trio
 
 from meshd.config import EVENT_SETTLE_S
 from meshd.core.plan import names, publish
-from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS, Elements, SetElementKey, SetSpec
+from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS, Elements, SetElementKey
 from meshd.core.plan.portranges import PortRangeMapping
-from meshd.core.plan.reserved_numbers import (
-    ADMITTED,
-    ADMITTED_LABEL,
-    GATE_COPY,
-    GATE_MAY_FRAGMENT,
-    GATE_NUMBERS,
-    JUDGING_LABEL,
-)
+from meshd.core.plan.reserved_numbers import GATE_NUMBERS
 from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.core.state.families import ip_version_of
 from meshd.errors import KernelError
 from meshd.features.services.balancing.elements import assign_stable_numbers
+from meshd.features.services.ports import gaterules
 from meshd.features.services.ports.blocked import BLOCKED
 from meshd.features.services.ports.firewall_memory import FirewallMemory
 from meshd.model import Attachment, Endpoint, EndpointId, Service
@@ -52,48 +24,8 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reports import ForeignDevicesChanged, ForeignFirewallsChanged
 from meshd.system.kernel.firewall.reinjection import Reinjection
 
-_FAMILIES = {4: ("ip", "ipv4_addr", "127.0.0.1"), 6: ("ip6", "ipv6_addr", "::1")}
-_CHAINS = """\
-	chain m_arriving {{
-		type nat hook prerouting priority -198; policy accept;
-		meta priority {admitted} meta priority set 0:0 ct label set {admitted_label} accept
-		iifname "{bridges}*" iifname != @m_lookalikes{version} accept
-		{family} daddr . ct protocol . th dport @m_endpoint_ports{version} goto m_published
-		{family} daddr . ct protocol . th dport @m_service_ports{version} goto m_published
-	}}
-
-	chain m_published {{
-		fib daddr type local ct label set {judging_label} dnat to {family} daddr
-	}}
-
-	chain m_judged {{
-		type filter hook input priority 2147483645; policy accept;
-		ct label {judging_label} goto m_return
-	}}
-
-	chain m_return {{
-		meta priority != {admitted} meta priority set iifname map @m_numbers{version} goto m_copy
-		drop
-	}}
-
-	chain m_copy {{
-		meta mark set {copy_mark:#x}
-{may_fragment}\
-		dup to {loopback} device "lo" drop
-	}}
-"""
-_MAY_FRAGMENT = f"\t\tip frag-off & 0x4000 == 0 meta mark set {GATE_COPY | GATE_MAY_FRAGMENT:#x}\n"
-_NETDEV = f"""\
-	chain m_loopback {{
-		type filter hook ingress device "lo" priority -500; policy accept;
-		meta priority != 0:0 meta priority @m_copies goto m_returning
-	}}
-
-	chain m_returning {{
-		meta mark & {GATE_MAY_FRAGMENT:#x} != 0 ip frag-off set ip frag-off & 0xbfff
-		meta mark set meta priority map @m_marks meta priority set {ADMITTED} fwd to "lo"
-	}}
-"""
+_ALL_CLOSED = "all published ports are closed, because the host's firewall cannot judge them"
+_QDISC_HINT = "if another program has added a qdisc to lo, run: tc qdisc delete dev lo ingress"
 
 
 class Gate(Ruleset):
@@ -106,18 +38,7 @@ class Gate(Ruleset):
     restricts_others = True
 
     def __init__(self, cluster: Cluster) -> None:
-        sets = {
-            "copies": SetSpec("netdev", ("classid",)),  # the interfaces' numbers
-            "marks": SetSpec("netdev", ("classid",), ("mark",)),  # maps each to itself, in the other type
-        }
-        for version, (family, address, _) in _FAMILIES.items():
-            # The ranges in one set must not overlap, but an endpoint's and a service's can.
-            ports = SetSpec(family, (address, "inet_proto", "inet_service"), interval=True)
-            sets |= {f"endpoint_ports{version}": ports, f"service_ports{version}": ports}
-            sets[f"numbers{version}"] = SetSpec(family, ("ifname",), ("classid",))
-            sets[f"lookalikes{version}"] = SetSpec(family, ("ifname",))  # foreign devices named like bridges
-        chains = {family: _render_chains(version) for version, (family, _, _) in _FAMILIES.items()}
-        super().__init__("gate", sets, {**chains, "netdev": _NETDEV}, on_attach=self._attaching)
+        super().__init__("gate", gaterules.SETS, gaterules.CHAINS, on_attach=self._attaching)
         self._cluster = cluster
         self._is_check_queued = False
         self._has_new_devices = False
@@ -172,7 +93,7 @@ class Gate(Ruleset):
             self._interfaces = {}
 
     def firewall_changed(self, _: ForeignFirewallsChanged) -> None:
-        """Close the gate at once if the host gets a firewall."""
+        """Set up the gate at once if the host gets a firewall."""
         if self._interfaces is None:
             self._queue_check()
 
@@ -202,14 +123,8 @@ class Gate(Ruleset):
             if self._interfaces != before:
                 self._changed()
         if error := self._filter_error:
-            summary = (
-                f"all published ports are closed, because the host's firewall cannot judge them: {error.what}"
-            )
-            hint = (
-                error.hint
-                or "if another program has added that qdisc to lo, run: tc qdisc delete dev lo ingress"
-            )
-            self._cluster.alarms.report(BLOCKED(summary, hint, subject=self.name))
+            alarm = BLOCKED(f"{_ALL_CLOSED}: {error.what}", error.hint or _QDISC_HINT, subject=self.name)
+            self._cluster.alarms.report(alarm)
         else:
             self._cluster.alarms.clear(BLOCKED, self.name)
 
@@ -256,7 +171,7 @@ class Gate(Ruleset):
         for index, number in numbers.items():
             found[self.key("copies", number)] = b""
             found[self.key("marks", number)] = self.value("marks", number)
-            for version in _FAMILIES:
+            for version in (4, 6):
                 found[self.key(f"numbers{version}", devices[index])] = self.value(f"numbers{version}", number)
                 if names.similar_foreign_names([devices[index]]):
                     found[self.key(f"lookalikes{version}", devices[index])] = b""
@@ -271,18 +186,3 @@ def _as_port_range(published: publish.PublishedPortRange) -> PortRangeMapping:
         where = ip_network("0.0.0.0/0" if published.family == 4 else "::/0")
     protocol = PROTOCOL_NAMES[published.protocol]
     return PortRangeMapping(published.first, published.inner, protocol, published.count, where)
-
-
-def _render_chains(version: int) -> str:
-    family, _, loopback = _FAMILIES[version]
-    return _CHAINS.format(
-        version=version,
-        family=family,
-        loopback=loopback,
-        bridges=names.BRIDGE,
-        admitted=ADMITTED,
-        admitted_label=ADMITTED_LABEL,
-        judging_label=JUDGING_LABEL,
-        copy_mark=GATE_COPY,
-        may_fragment=_MAY_FRAGMENT if version == 4 else "",
-    )

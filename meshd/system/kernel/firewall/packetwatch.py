@@ -82,7 +82,7 @@ _ARP_CHAINS = {"arp_in": ("input", _FIRST), "arp_out": ("output", _FIRST)}
 # A trace does not count packets in its ingress and ARP chains. Those chains only make other programs' drops
 # at these hooks visible.
 _INGRESS = "ingress"
-# These chains replace an admitted packet for a published port with a copy (services/ports/gate.py).
+# These chains replace an admitted packet for a published port with a copy (services/ports/gaterules.py).
 _GATE_CHAINS = (f"{PREFIX}judged", f"{PREFIX}copy")
 _BASE_CHAINS = {*_STAGES, *_INPUT_CHAIN, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
 

@@ -1,4 +1,4 @@
-"""The tc filters of the gate for published ports (services/ports/gate.py). Methods raise KernelError."""
+"""The tc filters of the gate for published ports (services/ports/gaterules.py). Methods raise KernelError."""
 
 import errno
 from collections.abc import Mapping
