@@ -105,7 +105,7 @@ LAB_VARIANTS = (
     "drain_moves_the_addresses_first",
     "refuses_while_empty and (internal or encrypted)",
     "foreign_rules and access",
-    "gate and (test_status or starts_after or lan_address or no_datagram)",
+    "gate and (test_status or starts_after or lan_address or no_datagram or upgrade)",
 )
 """Expressions for -k: marked labs that ask nothing more of the kernel than the others do. No guest runs them."""
 

@@ -7,6 +7,7 @@ host. The firewalls treat a group's ports alike, so the program shows what the r
 import contextlib
 import fcntl
 import os
+import re
 import select
 import socket
 import struct
@@ -19,17 +20,20 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
-from tests.lab.labtools import Attached
+from tests.lab.labtools import Attached, released_package
+from tests.support import manual
 from tests.support.advice import NOTICED_S, ends, printed
 from tests.support.lab_lanaddress import ADDRESSES, wait_for_holder
 from tests.support.lab_services import br_netfilter_modes
 from tests.support.published import LAN_V4, LAN_V6, V4, V6
 from tests.support.safety import promise
 from tests.support.scanner import Probe, Scanner
-from tests.support.sockets import KINDS, Server, answers, ask, connect, entered, socket_in
+from tests.support.sockets import KINDS, Server, answers, ask, connect, entered, exchange, socket_in
 from tests.support.uplinks import sh
 
 pytestmark = pytest.mark.guest
+
+AFTER_ROLLBACK = re.search("`(for f in .*?)`", manual.page("CHANGELOG.md"))[1]
 
 ALLOWED, DENIED, UNLISTED, FOR_HOST2, BANNED = GROUPS = (8000, 8010, 8020, 8030, 8040)
 ECHO = 8003  # an allowed port of the container, whose server names the client
@@ -425,3 +429,28 @@ def test_status_names_an_output_chain_that_drops_the_admitted_packets(site):
     sh(host.ns, printed(host, "the packets on lo that admit clients.*run: (.*)"))
     ends(host)
     check_verdicts(site)
+
+
+@pytest.mark.long
+def test_upgrade_closes_the_ports_but_no_connection_and_the_rollback_step_removes_the_gate(site, stack):
+    lab, host = site.lab, site.host
+    previous = stack.enter_context(released_package(lab, "0.2.2587"))
+
+    def restart(package):
+        host.stop()
+        host.start(package)
+        host.wait_in_sync()
+
+    restart(previous)
+    sh(host.ns, f"{LOAD_NFTABLES}\nnft insert rule inet office input tcp dport {ECHO} reject")
+    with connect(lab.lan, V4, ECHO) as connection:
+        restart(None)
+        check_verdicts(site)
+        assert ask(lab.lan, V4, ECHO) == "ConnectionRefusedError"
+        assert exchange(connection) == ("web", LAN_V4)
+        restart(previous)
+        check_verdicts(site)
+        sh(host.ns, AFTER_ROLLBACK)
+        assert not gate_objects(host)
+        check_published_verdicts(site, lab.lan, (V4, V6), GROUPS)
+        assert exchange(connection) == ("web", LAN_V4)
