@@ -267,7 +267,7 @@ def test_apply_moves_the_addresses_to_another_service_without_losing_a_request(l
 def test_a_default_drop_firewall_and_a_flush_of_all_rules_do_not_stop_a_move(lab3, holder, tmp_path):
     firewall = """table inet filter {
         chain input { type filter hook input priority 0; policy drop; ct state established,related accept
-            iif lo accept; th dport { 7947, 4789 } accept; icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept; }
+            iif lo accept; th dport { 7947, 4789, 8080 } accept; icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept; }
         chain forward { type filter hook forward priority 0; policy drop; ct state established,related accept; }
     }"""
     with ExitStack() as stack:

@@ -30,6 +30,10 @@ ExecStartPre=/bin/sh -c 'for tree in /sys/fs/cgroup/*; do mount -o remount,bind,
 """
 
 START = {"no firewall": "true", "ufw": "ufw --force enable", "firewalld": "systemctl start firewalld"}
+ALLOW_APP = {
+    "ufw": "ufw allow 8081/tcp",
+    "firewalld": "firewall-cmd --permanent --add-port=8081/tcp; firewall-cmd --add-port=8081/tcp",
+}
 FIREWALLD_POLICY = f"""
     policy="firewall-cmd --permanent --policy site"
     firewall-cmd --permanent --new-policy site; $policy --add-ingress-zone ANY; $policy --add-egress-zone ANY
@@ -198,6 +202,10 @@ def test_a_host_with_meshd_opens_no_more_than_one_without(packages, archive, doc
         for site in (meshed, plain):
             site.host.sh(f"systemctl restart systemd-sysctl; {START[firewall]}")  # as at boot
         meshed.attach_app()
+        if firewall in ALLOW_APP:
+            with promise(OPENS_NOTHING):
+                assert not meshed.open("lan>8081")
+            meshed.host.sh(ALLOW_APP[firewall])
         meshed.becomes(OWN, both(*OWN))
         found = meshed.open(*OTHERS)
         with promise(OPENS_NOTHING):

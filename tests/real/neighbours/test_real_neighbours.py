@@ -16,6 +16,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshd.core.plan import marks
+from meshd.core.plan.reserved_numbers import GATE_COPY
 from meshd.features.diagnose.doctor.collisions import MARKS, TABLES
 from tests.lab.labtools import Attached
 from tests.real.rigs import conda, neighbours
@@ -226,6 +227,7 @@ def test_doctor_finds_no_collision(started):
 
 
 def test_other_programs_see_only_the_listed_mark_bits(site, neighbour, clients):
-    with marks_seen(site.lab) as seen:
+    # The kernel leaves an arbitrary mark on its own multicast listener reports.
+    with marks_seen(site.lab, "meta l4proto { tcp, udp }") as seen:
         assert answered(calls(site, clients, "outside"))
-    assert [hex(mark) for mark in seen if mark & ~marks.ALL not in {0, *neighbour.marks}] == []
+    assert [hex(mark) for mark in seen if mark & ~marks.ALL not in {0, GATE_COPY, *neighbour.marks}] == []
