@@ -54,8 +54,7 @@ network and podman's bridge, podman has a rule for the same port, and at equal p
 created last would win. A neighbour's packet for 127.0.0.0/8 is not translated, so the kernel drops it.
 
 ``gated``: if the host has a firewall, only the connections that it accepts reach a published port
-(services/ports/gaterules.py). Chain ``raw`` clears the gate's mark, because a nat chain would miss the
-copies of the other datagrams in a flow's first burst.
+(services/ports/gaterules.py).
 
 ``trespass``: the kernel accepts a packet for any of the host's addresses on any interface. So this chain
 labels the connections from a public interface to a private address of another one, and they skip the ports
@@ -127,7 +126,6 @@ from meshd import config
 from meshd.core.plan import clientaddress, guard, linklocal, marks, names
 from meshd.core.plan.elements import SETS, Elements, SetSpec, add_element_commands, set_declarations
 from meshd.core.plan.reserved_numbers import (
-    ADMITTED,
     ADMITTED_LABEL,
     CALLER_LABEL,
     FEED_LABEL,
@@ -156,7 +154,6 @@ _INET = """\
 		type filter hook prerouting priority raw; policy accept;
 		iifname "HOSTS*" CLEAR_LABELS # with @m_own
 		iifname "BRIDGES*" goto m_loopback
-		meta priority ADMITTED_COPY meta mark set 0x00000000 # with ip _gate
 		udp dport VXLAN_PORT accept
 		iif "lo" accept
 		fib saddr oifname @m_ways drop
@@ -549,7 +546,6 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "UPLINKS": "inet _uplinks, @m_selves4, @m_selves6",
         "PUBLISHED": "@m_publish4, @m_publish6, @m_everywhere4, @m_everywhere6",
         "BRIDGES": names.BRIDGE,
-        "ADMITTED_COPY": ADMITTED,
         "ADMITTED_LABEL": str(ADMITTED_LABEL),
         "CALLER_LABEL": str(CALLER_LABEL),
         "UPLINK_LABEL": str(UPLINK_LABEL),

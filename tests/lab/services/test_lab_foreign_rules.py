@@ -11,7 +11,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshd.core.plan import marks, names
-from meshd.core.plan.reserved_numbers import OWN_CALL_TTL
+from meshd.core.plan.reserved_numbers import GATE_COPY, OWN_CALL_TTL
 from tests.support.foreignmarks import MULLVAD, NETBIRD
 from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, br_netfilter_modes, site_in
 from tests.support.safety import promise
@@ -137,7 +137,8 @@ def test_other_firewalls_see_only_the_listed_bits_and_none_leaves_the_host(lab2,
     scene.policy("isolate", "--ingress", "--egress")
     calls = "meta l4proto { tcp, udp }"  # the kernel's own MLD reports have arbitrary marks
     for hook in HOOKS:
-        scene.foreign("filter", hook, 150, f"{calls} meta mark & {0xFFFF_FFFF ^ marks.ALL:#x} != 0 counter")
+        unlisted = f"meta mark != {GATE_COPY:#x} meta mark & {0xFFFF_FFFF ^ marks.ALL:#x} != 0"
+        scene.foreign("filter", hook, 150, f"{calls} {unlisted} counter")
     scene.foreign(
         "filter", "postrouting", -300, f'{calls} oifname "eth0" meta mark & {marks.ALL:#x} != 0 counter'
     )
@@ -152,6 +153,11 @@ def test_other_firewalls_see_only_the_listed_bits_and_none_leaves_the_host(lab2,
 @long
 def test_other_programs_marks_survive(lab2, scene):
     theirs = 0x007F_E007
+    scene.foreign("filter", "input", 0, "tcp dport 23 drop")  # so that first packets pass the gate
+    for host in lab2.hosts:
+        wait_for(
+            "the gate", SPREAD_S, lambda host=host: "meshd_gate" in host.run("nft", "list tables").stdout
+        )
     scene.foreign("filter", "prerouting", -350, marks.nft_set_bits(theirs))
     scene.foreign("filter", "forward", 150, f"meta mark & {theirs:#x} != {theirs:#x} counter")
     scene.foreign("filter", "forward", 151, "counter")

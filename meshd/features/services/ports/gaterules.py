@@ -9,8 +9,8 @@ therefore lets a connection's first packet arrive twice:
    outgoing packets allows, and drops the packet before conntrack has stored it.
 3. The copy's priority numbers the interface on which the packet arrived. Chain ``returning`` moves that
    number into the mark, now that no other program's rule can overwrite it, and sends the copy out again.
-4. A tc filter for that mark moves the copy to the interface (firewall/reinjection.py). This time, chain
-   ``arriving`` labels the connection as admitted.
+4. A tc filter for that mark moves the copy to the interface (firewall/reinjection.py). Chain ``returned``
+   clears the mark before other programs set theirs, and ``arriving`` labels the connection as admitted.
 
 While these tables are wanted, meshd's DNAT rules require that label. So a missing table or filter closes a
 port. Packets from the host itself and from meshd's containers need no label.
@@ -34,6 +34,11 @@ from meshd.core.plan.reserved_numbers import (
 
 _FAMILIES = {4: ("ip", "ipv4_addr", "127.0.0.1"), 6: ("ip6", "ipv6_addr", "::1")}
 _CHAINS = """\
+	chain m_returned {{
+		type filter hook prerouting priority -10000; policy accept;
+		meta priority {admitted} meta mark & 0xfffff800 == {copy_mark:#x} meta mark set 0
+	}}
+
 	chain m_arriving {{
 		type nat hook prerouting priority -198; policy accept;
 		meta priority {admitted} meta priority set 0:0 ct label set {admitted_label} accept
