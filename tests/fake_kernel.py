@@ -165,6 +165,12 @@ class FakeKernel:
     def has_other_cluster(self):
         return False
 
+    def can_drop_incoming(self):
+        return False
+
+    def diversions(self, ips):
+        return {}
+
     def prune_rules(self):
         pass
 

@@ -110,14 +110,9 @@ class Router:
         )
         host.run("ip", "-batch", "-", input=f"{script}addr add {self.texts['names']} dev lo\n")
         far.run("ip", "-batch", "-", input="".join(f"link set dev {name} up\n" for name in DEVICES))
-        host.run(
-            "nft",
-            "-f",
-            "-",
-            input=firewall.script_with_elements(
-                firewall.render(gossip_port=7947, vxlan_port=4789), self.elements()
-            ),
-        )
+        rules = firewall.render(gossip_port=7947, vxlan_port=4789).splitlines(keepends=True)
+        without_gate = "".join(line for line in rules if "# with ip _gate" not in line)
+        host.run("nft", "-f", "-", input=firewall.script_with_elements(without_gate, self.elements()))
         deadline = time.monotonic() + WAIT_S
         while any(
             link["operstate"] != "UP"

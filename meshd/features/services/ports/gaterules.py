@@ -17,6 +17,7 @@ port. Packets from the host itself and from meshd's containers need no label.
 
 ``judged`` is a filter chain, because all nat chains run at priority 100, and a firewall's may run later. It
 has the last priority before conntrack stores an IPv6 connection. It never copies a copy, which could loop.
+``returned`` is one too, because a nat chain would miss the copies of the other datagrams in a first burst.
 
 ``dup`` sets IPv4's DF flag, so a datagram that is too large for the network would be lost. ``returning``
 clears the flag again, which Linux 7 allows only in a netdev chain.

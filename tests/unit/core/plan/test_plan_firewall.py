@@ -330,6 +330,7 @@ def test_firewall_has_no_unused_chains_or_sets_except_those_that_only_record():
 def test_ipv4_and_ipv6_rules_match_except_for_loopback():
     text = table().partition("table bridge")[0].replace("fd53::53", "169.254.53.53")
     text = re.sub(r"daddr \{.*\}", "daddr PRIVATE", text.replace("hoplimit", "ttl"))
+    text = re.sub(" # with ip _gate", "", text)  # the table of either family would do
     for name, body in chains(text).items():
         rules = [rule for rule in body.splitlines() if not re.search(r"127\.0|::1 ", rule)]
         four = [rule for rule in rules if "ip " in rule]
