@@ -104,8 +104,9 @@ service.add_command(servicedrain.undrain)
 @settings
 @click.option("--affinity", is_flag=True, help=AFFINITY)
 @click.option("--spread", is_flag=True, help=SPREAD)
+@offline_option
 @click.pass_obj
-def create(invocation: Invocation, /, **wanted: Any) -> None:
+def create(invocation: Invocation, /, offline: str | None, **wanted: Any) -> None:
     """Create the service NAME on NETWORK.
 
     Without --select, its backends are the endpoints whose name or alias is NAME. It is not an error if the
@@ -114,7 +115,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     if not wanted["ports"]:
         raise click.UsageError("a service needs at least one --port, such as --port 80:8000")
     wanted["check"] = checkoptions.pop_check_options(wanted) or ""
-    response = invocation.client.for_all_hosts().post("services", body=wanted)
+    response = invocation.client.for_all_hosts().post("services", body=wanted, offline=offline)
     _print_service(
         invocation,
         body_noting_if_existed(response, f"service {response[1]['name']} already exists with these settings"),

@@ -75,7 +75,7 @@ async def create(
             _check_can_create(ctx.service_table, network)
             check_member_versions(cluster, network, name, settings, None)
             warnings = await _check_ports_addresses_free(ctx, network, settings, (), phase)
-            if await _allocate_and_write(ctx, network, name, settings, source):
+            if await _allocate_and_write(ctx, network, name, settings, source, phase):
                 return ServiceWriteResult(id_, True, warnings + await ctx.data_plane.settled())
         if spec.settings_of(table[id_]) != settings:
             raise Conflict(
@@ -151,10 +151,19 @@ async def _write_update(
     warnings = await _check_ports_addresses_free(ctx, network, settings, had, phase)
     if _live_service_record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
-    await cluster.writer.commit(
-        [records.updated_record(item, settings, cluster.me, source, now_ms=cluster.clock.wall_ms())]
-    )
+    updated = records.updated_record(item, settings, cluster.me, source, now_ms=cluster.clock.wall_ms())
+    await cluster.writer.commit([*missing_isolations(ctx, item, updated, phase=phase), updated])
     return warnings
+
+
+def missing_isolations(
+    ctx: ServiceContext, *versions: Item, phase: ChangeReason = ChangeReason.COMMAND
+) -> list[Item]:
+    """Return the isolations to write with a change of a service. `apply` plans its own. Raises Conflict."""
+    if phase is not ChangeReason.COMMAND:
+        return []
+    needed = {item.key: item for each in versions for item in ctx.isolation_records(each)}
+    return [item for key, item in needed.items() if ctx.cluster.store.lookup(key) != item]
 
 
 async def move(ctx: ServiceContext, name: str) -> ServiceWriteResult:
@@ -204,7 +213,7 @@ async def _write_move(
     await cluster.writer.commit([*grants, moved])
 
 
-async def remove(ctx: ServiceContext, name: str) -> Item:
+async def remove(ctx: ServiceContext, name: str, *, phase: ChangeReason = ChangeReason.COMMAND) -> Item:
     """Remove a service and release its address. Raises NotFound, Conflict, Unavailable (disk).
 
     Returns its tombstone or, on a bridge network, where it has none, its last record.
@@ -212,11 +221,13 @@ async def remove(ctx: ServiceContext, name: str) -> Item:
     cluster = ctx.cluster
     async with cluster.locks.services:
         item = _live_service_record(cluster, find(cluster, ctx.service_table, name))
+        isolations = missing_isolations(ctx, item, phase=phase)
         if item.kind == Kind.LOCAL_SERVICE:
-            await cluster.writer.commit([], forget=[item.key])
+            await cluster.writer.commit(isolations, forget=[item.key])
         else:
             await cluster.writer.commit(
                 [
+                    *isolations,
                     records.service_tombstone(item, cluster.me),
                     records.address_release_grant(records.body_of(item)),
                 ]
@@ -413,6 +424,7 @@ async def _allocate_and_write(
     name: str,
     settings: Settings,
     source: SettingsSource,
+    phase: ChangeReason = ChangeReason.COMMAND,
 ) -> bool:
     """Allocate an address and write a service's first record.
 
@@ -431,7 +443,7 @@ async def _allocate_and_write(
         )  # fmt: skip
         before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
         item = records.build_first_record(service, before, int.from_bytes(cluster.entropy(8), "big"))
-        await cluster.writer.commit([*grants, item])
+        await cluster.writer.commit([*missing_isolations(ctx, item, phase=phase), *grants, item])
     if grants and _lost_create_race(cluster, item):
         await release_address(cluster, service)
     return True

@@ -185,7 +185,7 @@ class ServiceSection(Section):
         for name in sorted(changed, key=after.__contains__):  # removals first, because they free addresses
             path = f"{network.hex()}/{name}"
             if name not in after:
-                await manage.remove(self._ctx, path)
+                await manage.remove(self._ctx, path, phase=phase)
             elif name not in now:
                 request = ServiceRequest(network.hex(), name, **after[name]._asdict())
                 self._run.warnings += (await manage.create(self._ctx, request, phase=phase)).warnings

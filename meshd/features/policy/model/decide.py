@@ -11,7 +11,7 @@ from typing import NamedTuple
 from meshd.core.state.indexed import discard_nested
 from meshd.errors import BadRequest
 from meshd.features.policy.model.peers import FlowPeer, PeerRole
-from meshd.features.policy.model.rules import Permit, PolicyService, expand
+from meshd.features.policy.model.rules import Permit, PolicyService, expand, service_for_selector
 from meshd.features.policy.model.selectors import (
     ANY,
     TCP,
@@ -145,8 +145,7 @@ class Policy:
         modes = (
             EnforcementMode.AUDIT if isolation.audit else EnforcementMode.ENFORCE
             for id_, isolation in self.isolations.items()
-            if isolation.egress == (direction == EGRESS)
-            and (peer.pending or matches(self._isolated[id_], peer))
+            if isolation.egress == (direction == EGRESS) and (peer.pending or self._isolates(id_, peer))
         )
         return max(modes, default=EnforcementMode.OPEN)
 
@@ -156,9 +155,15 @@ class Policy:
         That is never so while its labels are awaited, so that a call which they will allow is tried again.
         """
         return (peer.role is PeerRole.ENDPOINT and not peer.pending) and any(
-            each.reject and each.egress == (direction == EGRESS) and matches(self._isolated[id_], peer)
+            each.reject and each.egress == (direction == EGRESS) and self._isolates(id_, peer)
             for id_, each in self.isolations.items()
         )
+
+    def _isolates(self, id_: bytes, peer: FlowPeer) -> bool:
+        """Return whether an isolation selects an endpoint, directly or as a backend of a service."""
+        selector = self._isolated[id_]
+        service = service_for_selector(selector, self.services)
+        return matches(selector, peer) or (service is not None and matches(service.backends, peer))
 
     def permits_from(self, source: Selector) -> Set[Permit]:
         """Return the permits (expanded rules) that have this source selector."""

@@ -82,7 +82,7 @@ class PolicyUpdate(NamedTuple):
 
     network: NetworkId
     permits: PermitDelta = PermitDelta()
-    isolations: bool = False  # the isolations in force have changed
+    isolations: bool = False  # the isolations in force, or a service that one names, have changed
     service: str = ""  # the name of a service that has changed
 
 
@@ -135,7 +135,8 @@ class PoliciesByNetwork:
         """Apply a change of a service. ``service`` is None if it was removed."""
         policy = self._get_or_create_policy(network)
         if policy.services.get(name) != service:
-            self._notify_listeners(PolicyUpdate(network, policy.put_service(name, service), service=name))
+            isolated = any(each.selector == name for each in policy.isolations.values())
+            self._notify_listeners(PolicyUpdate(network, policy.put_service(name, service), isolated, name))
         self._drop_if_empty(network)
 
     def _drop_if_empty(self, network: NetworkId) -> None:

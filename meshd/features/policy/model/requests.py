@@ -10,12 +10,11 @@ from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import BadRequest, Conflict
 from meshd.features.policy.model import spelling
 from meshd.features.policy.model.decide import EGRESS, INGRESS, ISOLATABLE, Policy
-from meshd.features.policy.model.records import Entry
+from meshd.features.policy.model.records import Entry, record_id_of
 from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import (
     DOMAIN_KINDS,
     INTERNET_WORD,
-    KEYWORDS,
     Selector,
     SelectorKind,
     parse_operator_selector,
@@ -69,8 +68,7 @@ def build_isolations(
 ) -> list[Isolation]:
     """Validate an isolation and return one record body per selector and direction. Raises BadRequest.
 
-    If ``select`` names a service, the selector of its backends is isolated too. The backends then stay
-    isolated if the service is changed or removed.
+    If ``select`` names a service, the selector of its backends is isolated too.
     """
     if audit and reject:
         raise BadRequest(
@@ -79,29 +77,32 @@ def build_isolations(
     selector = parse_selector(select)
     if selector.form not in ISOLATABLE:
         raise BadRequest(f"{selector} cannot be isolated", "select endpoints by name, service, labels or *")
-    selectors = [selector]
-    if selector.form is SelectorKind.NAME_OR_SERVICE and selector.value in services:
-        selectors.append(services[selector.value].backends)
     directions = [False] * (ingress or not egress) + [True] * egress
-    texts = dict.fromkeys(map(_isolation_selector_text, selectors))
+    isolations = [Isolation(network, str(selector), each, audit, reject=reject) for each in directions]
+    return isolations + backend_isolations(isolations, services)
+
+
+def backend_isolations(
+    isolations: Iterable[Isolation], services: Mapping[str, PolicyService]
+) -> list[Isolation]:
+    """For each isolation that names a service with a label selector, return an isolation of those labels.
+
+    These are stored whenever the isolation or the service is written. They keep the backends isolated after
+    the service has changed or gone, and on hosts with release 0.2.2587, which does not resolve the name.
+    """
     return [
-        Isolation(network, text, direction, audit, reject=reject)
-        for text in texts
-        for direction in directions
+        msgspec.structs.replace(each, selector=service.backends.value, after=(), proof=b"", seen=())
+        for each in isolations
+        if (service := services.get(each.selector)) and service.backends.form is SelectorKind.LABELS
     ]
 
 
-def _isolation_selector_text(selector: Selector) -> str:
-    """Format an isolation's selector. A name gets the prefix "name:" only if it could be misread without it.
-
-    That is the case if the name is a keyword such as "host", or starts with a digit like an address.
-    """
-    plain = (
-        selector.form is SelectorKind.NAME
-        and selector.value not in KEYWORDS
-        and not selector.value[0].isdigit()
-    )
-    return selector.value if plain else str(selector)
+def with_backend_isolations(
+    isolations: Mapping[bytes, Isolation], services: Mapping[str, PolicyService]
+) -> dict[bytes, Isolation]:
+    """Return ``isolations``, which are keyed by record id, and the ``backend_isolations`` that they lack."""
+    added = backend_isolations(isolations.values(), services)
+    return {**{record_id_of(each): each for each in added}, **isolations}
 
 
 def with_audit_toggled(isolation: Isolation) -> Isolation:

@@ -61,10 +61,10 @@ def expand(rule: Rule, services: Mapping[str, PolicyService]) -> frozenset[Permi
     if any(rule.rest):
         return frozenset()
     sources = [_as_name_selector(source)]
-    if (caller := _service_for_selector(source, services)) is not None:
+    if (caller := service_for_selector(source, services)) is not None:
         sources.append(caller.backends)
     destinations = [(_as_name_selector(destination), each) for each in ports]
-    if (called := _service_for_selector(destination, services)) is not None:
+    if (called := service_for_selector(destination, services)) is not None:
         destinations += [
             (called.backends, target) for each in ports for target in _backend_ports(called, each)
         ]
@@ -79,7 +79,8 @@ def _as_name_selector(selector: Selector) -> Selector:
     )
 
 
-def _service_for_selector(selector: Selector, services: Mapping[str, PolicyService]) -> PolicyService | None:
+def service_for_selector(selector: Selector, services: Mapping[str, PolicyService]) -> PolicyService | None:
+    """Return the service that a selector names, if there is one."""
     return services.get(selector.value) if selector.form is SelectorKind.NAME_OR_SERVICE else None
 
 
