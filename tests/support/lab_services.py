@@ -45,11 +45,13 @@ class Site:
 
     def __init__(self, lab, attach, stack):
         self._lab, self._attach, self._stack = lab, attach, stack
+        self._listening = set()
 
     def backend(self, host, network, *flags, label="app=web"):
         """Attach an endpoint with a label, and serve port 8000 in it."""
         endpoint = self._attach(host, network, "--label", label, *flags)
         self._stack.enter_context(closing(Server(endpoint.ns, endpoint.name)))
+        self._listening.add(endpoint.name)
         return endpoint
 
     def create(self, network, name="web", *, host=None, **settings):
@@ -74,12 +76,18 @@ class Site:
 
         def agree():
             seen = [host.get("services", network=network) for host in (source or hosts[0], *hosts)]
-            return all(each == seen[0] for each in seen)
+            return all(each == seen[0] for each in seen) and not any(map(self._awaits_listener, seen[0]))
 
         wait_for("the hosts to agree on the services", SPREAD_S, agree)
         for host in hosts:
             host.wait_in_sync()
         return service
+
+    def _awaits_listener(self, service):
+        if service["check"] or "80:8000/tcp" not in service["ports"]:
+            return False
+        starting = {each["endpoint"] for each in service["backends"] if each["cause"] == "starting"}
+        return bool(starting & self._listening)
 
     def _remove(self, client, id_):
         with suppress(CommandError):  # the test may have removed it

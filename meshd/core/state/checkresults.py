@@ -13,6 +13,10 @@ import msgspec
 
 from meshd.model import Endpoint
 
+# An entry of ``check_details`` that an endpoint has from its attach on: a service without a check waits until
+# it listens. Release 0.2.2587 does not probe for that, and deletes the entry after a rollback.
+AWAITS_LISTENER = "*"
+
 
 class HealthCheckResult(enum.StrEnum):
     """The result of a service's health check at one address of a backend."""
@@ -34,9 +38,14 @@ def get_check_result(endpoint: Endpoint, service: str, version: int = 4) -> Heal
     return HealthCheckResult.FAILING if service in endpoint.failing else HealthCheckResult.UNCHECKED
 
 
+def is_awaited(endpoint: Endpoint, service: str) -> bool:
+    """Return whether a service without a check still waits for a backend to listen."""
+    return AWAITS_LISTENER in endpoint.check_details and service not in services_with_results(endpoint)
+
+
 def failing_service_names(endpoint: Endpoint) -> Sequence[str]:
     """Return the services whose check fails or times out at the endpoint's first address."""
-    if not endpoint.check_details:
+    if endpoint.check_details in ((), (AWAITS_LISTENER,)):
         return endpoint.failing
     slow = (
         name
@@ -65,7 +74,8 @@ def with_check_results(
 
 def services_with_results(endpoint: Endpoint) -> set[str]:
     """Return the names of the services for which the record has a result."""
-    return {*endpoint.passing, *endpoint.failing, *map(_service_name_of_entry, endpoint.check_details)}
+    detailed = {*map(_service_name_of_entry, endpoint.check_details)} - {AWAITS_LISTENER}
+    return {*endpoint.passing, *endpoint.failing, *detailed}
 
 
 def keep_results_for(services: Collection[str], endpoint: Endpoint) -> Endpoint:

@@ -160,6 +160,27 @@ def test_both_families_of_an_isolated_backend_pass(lab3, new_network, attach, si
     assert curl(client, *urls) == [web.name] * 2
 
 
+def test_isolated_backend_gets_calls_once_it_listens_and_accepts_no_probe(
+    lab3, overlay, attach, site, backend
+):
+    first, second, _ = lab3.hosts
+    old, caller = backend(first, overlay), attach(first, overlay)
+    service = site.create(overlay, ports=["80:8000"])
+    first.json("policy", "isolate", overlay, "--select", "app=web", "--ingress", "--egress")
+    first.json("policy", "allow", overlay, "--from", caller.name, "--to", "web")
+    new = attach(second, overlay, "--label", "app=web")
+    wait_states(first, service, **{old.name: "ready", new.name: "unhealthy"})
+    assert curl(caller, *[f"http://{service['ips'][0]}/"] * 10) == [old.name] * 10
+    with socket_in(new.ns, new.v4) as listener:
+        listener.bind(("", 8000))
+        listener.listen()
+        wait_states(first, service, **{old.name: "ready", new.name: "ready"})
+        listener.settimeout(1.5)
+        with pytest.raises(TimeoutError):
+            listener.accept()
+    assert second.get("policy", "denied")["flows"] == []
+
+
 @pytest.mark.long
 def test_the_check_options_are_set_and_changed_one_by_one(lab3, overlay, site, backend):
     first, second, _ = lab3.hosts

@@ -4,8 +4,10 @@ Only the backend's own host runs its checks, so their cost does not grow with th
 cluster gossips nothing. A backend with an IPv4 and an IPv6 address is checked at both, independently.
 """
 
+import errno
+import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import structlog
@@ -18,6 +20,7 @@ from meshd.features.endpoints import amend
 from meshd.features.services.health import probe
 from meshd.features.services.health.verdict import CheckStreakCounter
 from meshd.features.services.model.checkspec import HealthCheck
+from meshd.features.services.model.spec import expand_port_maps
 from meshd.features.services.trust import state_is_current
 from meshd.model import Endpoint, EndpointId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -33,6 +36,9 @@ OVERLAP_S = 0.4
 # there are more checks, each runs less often.
 CHECKS_PER_S = 200
 TLS_COST = 4  # an HTTPS check counts as this many, because of its handshake
+AWAITED_PORTS_MAX = 8  # how many of a service's ports are probed for a listener
+AWAIT_PAUSE_MIN_S, AWAIT_PAUSE_MAX_S = 0.1, 5.0
+INCONCLUSIVE_MAX_S = 15.0  # a backend that may listen where no probe sees it gets connections after this time
 
 Checks = Mapping[str, HealthCheck]
 """An endpoint's health checks, by the name of the service that requires each."""
@@ -60,6 +66,7 @@ class Checker:
         self._wake = trio.Event()
         self._running: dict[EndpointId, tuple[Checks, trio.CancelScope]] = {}
         self._load = 0.0  # the checks per second that the services ask for
+        self._listener_probe_turn = trio.Lock()
         self.failures: dict[tuple[EndpointId, HealthCheck], str] = {}
         """Why each check last failed at an endpoint's first address, or "" if it passes."""
 
@@ -111,6 +118,9 @@ class Checker:
                     job = _HealthCheckJob(
                         id_, check, services, is_dual_stack=bool(endpoint and endpoint.ips[1:])
                     )
+                    if check.awaited_ports:
+                        nursery.start_soon(self._await_listener, job)
+                        continue
                     nursery.start_soon(self._run_repeatedly, job, False)
                     if job.is_dual_stack:
                         nursery.start_soon(self._run_repeatedly, job, True)
@@ -122,6 +132,34 @@ class Checker:
                     await trio.sleep(REWRITE_S)
             if not scope.cancel_called:
                 del self._running[id_]
+
+    async def _await_listener(self, job: _HealthCheckJob) -> None:
+        """Record once that a backend passes: when it listens, or when probes cannot show that it does not."""
+        targets = {(each.protocol, each.target): None for each in expand_port_maps(job.check.awaited_ports)}
+        ports = [port for protocol, port in targets if protocol == "tcp"][:AWAITED_PORTS_MAX]
+        began = trio.current_time()
+        while ports and self._is_awaited(job) and "" not in (results := await self._probe_ports(job, ports)):
+            waited = trio.current_time() - began
+            refusals = {probe.connect_failure_text(port, errno.ECONNREFUSED) for port in ports}
+            if waited > INCONCLUSIVE_MAX_S and (results != refusals or len(ports) < len(targets)):
+                break
+            await trio.sleep(min(AWAIT_PAUSE_MIN_S + waited / 10, AWAIT_PAUSE_MAX_S))
+        passed = partial(_with_result, job.services, (4, 6), HealthCheckResult.PASSING)
+        while not await self._update_endpoint_record(job.endpoint, passed):  # noqa: ASYNC110
+            await trio.sleep(REWRITE_S)
+
+    def _is_awaited(self, job: _HealthCheckJob) -> bool:
+        endpoint = self._cluster.endpoints.get(job.endpoint)
+        return endpoint is not None and any(checkresults.is_awaited(endpoint, name) for name in job.services)
+
+    async def _probe_ports(self, job: _HealthCheckJob, ports: Iterable[int]) -> set[str | None]:
+        """Probe ports at each of a backend's addresses, and return the results."""
+        results = set()
+        for port, second in itertools.product(ports, (False, True) if job.is_dual_stack else (False,)):
+            async with self._listener_probe_turn:
+                await trio.sleep(1 / CHECKS_PER_S)
+            results.add(await self._probe(replace(job, check=job.check._replace(port=port)), second))
+        return results
 
     async def _run_repeatedly(self, job: _HealthCheckJob, second: bool) -> None:
         """Keep running a check at the endpoint's first address, or at its ``second`` one."""

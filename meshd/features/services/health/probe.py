@@ -68,6 +68,11 @@ async def probe(route: Route, check: HealthCheck) -> str:
     """Return why the endpoint fails the check, or "" if it passes. Raises CheckNotStarted."""
     with await _open_bound_socket(route) as sock:
         deadline = trio.current_time() + check.timeout_s
+        if check.awaited_ports:
+            # Hold back the handshake's last ACK and close with a reset, so the server accepts no connection.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            return await _connect_and_check(sock, route, check, deadline)
         failure = await _connect_and_check(sock, route, check, deadline)
         await _close_gracefully(sock, 0 if isinstance(failure, TimeoutReason) else CLOSE_S)
     return failure

@@ -35,6 +35,8 @@ class HealthCheck(NamedTuple):
     interval_s: float = 1.0
     failures: int = 2  # this many failures in a row make a backend unhealthy
     successes: int = 1  # this many successes in a row make it ready
+    # For a service without a check: its ports. The probes end once the backend listens on one of them.
+    awaited_ports: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return " ".join((self.target, *(f"{name}={value}" for name, value in self.settings().items())))

@@ -656,7 +656,7 @@ async def test_the_records_say_all_that_was_asked_for():
     found = await attach(host, request, "cni/blue/c1/net1", caller=4711)
     assert host.endpoints[found.id] == Endpoint(
         network.id, host.me, "web", 2, (bytes((10, 1, 0, 2)),), names.endpoint_mac(found.id), "net1",
-        ("b", "a"), ("81:80/tcp",), 1_700_001_000_000,
+        ("b", "a"), ("81:80/tcp",), 1_700_001_000_000, check_details=("*",),
     )  # fmt: skip
     assert host.attachments[found.id] == Attachment(
         BOOT,

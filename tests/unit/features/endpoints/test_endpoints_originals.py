@@ -23,6 +23,7 @@ LOST = {
     "draining": True,
     "health": "healthy",
     "declares": "web:80",
+    "check_details": (),
 }
 
 

@@ -175,7 +175,8 @@ async def test_checks_stop_and_results_are_dropped_when_no_service_needs_them(
         site.probes.clear()
         await trio.sleep(5)
         assert site.probes == []
-        assert [(each.passing, each.failing) for each in site.one.endpoints.values()] == [((), ())] * 2
+        passing = ("web",) if how == "no check" else ()  # running backends are not awaited again
+        assert [(each.passing, each.failing) for each in site.one.endpoints.values()] == [(passing, ())] * 2
 
 
 async def test_a_changed_check_takes_effect_without_a_gap_and_a_detached_backend_is_not_checked(

@@ -4,17 +4,20 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from meshd.core.state import readiness
 from meshd.core.state.checkresults import HealthCheckResult, get_check_result
 from meshd.errors import BadRequest
+from meshd.features.endpoints import amend
 from meshd.features.services import manage
 from meshd.features.services.health import probe, required
+from meshd.features.services.health.checker import INCONCLUSIVE_MAX_S
 from meshd.features.services.health.debounce import LASTING_S, STEADY_S
 from meshd.features.services.health.monitor import LOST_BACKENDS, NO_BACKENDS
 from meshd.features.services.health.verdict import SLOW_MAX_S
 from meshd.features.services.model import labelspec
-from meshd.features.services.model.spec import ServiceRequest
+from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import text_ip
 from tests.support.attaching import ask, made
 from tests.support.operations import set_draining
@@ -30,12 +33,14 @@ class Shop:
         (self.host,) = World(1).hosts
         self.host.node.in_sync = lambda _now: True
         self.backends = []
-        self.behaviour = {}  # by address: HANGS, a failure, or an exception
+        self.behaviour = {}  # by address: HANGS, a failure, an exception, or a function of the port
         self.runs = []
 
     async def probe(self, route, check):
         self.runs.append(route.address)
         behaviour = self.behaviour.get(route.address, "")
+        if callable(behaviour):
+            behaviour = behaviour(check.port)
         if isinstance(behaviour, Exception):
             raise behaviour
         if behaviour == HANGS:
@@ -45,6 +50,21 @@ class Shop:
 
     def set(self, number, behaviour, family=0):
         self.behaviour[text_ip(self.backends[number].endpoint.ips[family])] = behaviour
+
+    async def add(self, *behaviours):
+        """Attach one more backend, with a behaviour for each of its addresses."""
+        number = len(self.backends)
+        wanted = ask(cookie=10 + number, name=f"shop{number}", labels={"app": "shop"})
+        self.backends.append(await attach(self.host, wanted))
+        for family, behaviour in enumerate(behaviours):
+            self.set(number, behaviour, family)
+
+    async def update(self, **changes):
+        await manage.update(self.host.features.services.ctx, "shop", ServiceUpdate(**changes))
+
+    def states(self):
+        backends = self.host.features.services.service_table.backends(self.id)
+        return {each.endpoint.name: (each.state, each.reason) for each in backends}
 
     def result(self, number, version=4):
         return get_check_result(self.host.endpoints[self.backends[number].id], "shop", version)
@@ -74,9 +94,8 @@ async def running(monkeypatch, count, check="tcp", **network):
     shop = Shop()
     monkeypatch.setattr(probe, "probe", shop.probe)
     await made(shop.host, **network)
-    for number in range(count):
-        wanted = ask(cookie=10 + number, name=f"shop{number}", labels={"app": "shop"})
-        shop.backends.append(await attach(shop.host, wanted))
+    for _ in range(count):
+        await shop.add()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(shop.host.features.services.checker.run)
         request = ServiceRequest("blue", "shop", ("80",), ("app=shop",), check=check)
@@ -223,3 +242,56 @@ def test_a_label_has_the_checks_settings_as_words():
     for label in ("80 check-timeout=5s", "80 check=tcp check-failures=2 check-failures=3", "80 check-x=1"):
         with pytest.raises(BadRequest):
             labelspec.parse(label, "shop")
+
+
+async def test_new_backend_without_a_check_waits_until_it_listens(autojump_clock, monkeypatch):
+    async with running(monkeypatch, 1, check="") as shop:
+        await shop.add(REFUSES)
+        assert shop.active() == ["shop0"]
+        await trio.sleep(3600)
+        assert shop.states()["shop1"] == ("unhealthy", "it is not yet known to listen")
+        assert len(shop.runs) < 800
+        shop.set(1, "")
+        await trio.sleep(6)
+        assert shop.states() == dict.fromkeys(("shop0", "shop1"), ("ready", ""))
+        shop.runs.clear()
+        shop.set(1, REFUSES)
+        await shop.update(ports=("80", "81"))
+        await trio.sleep(60)
+        assert (shop.active(), shop.runs) == (["shop0", "shop1"], [])
+
+
+async def test_lone_backend_gets_calls_before_it_listens(autojump_clock, monkeypatch):
+    async with running(monkeypatch, 0, check="") as shop:
+        await shop.add(REFUSES)
+        await trio.sleep(60)
+        assert shop.states() == {"shop0": ("ready", "it is not yet known to listen")}
+        assert (shop.active(), shop.alarms()) == (["shop0"], [])
+
+
+async def test_backend_that_an_earlier_release_attached_is_not_awaited(autojump_clock, monkeypatch):
+    async with running(monkeypatch, 1, check="") as shop:
+        await shop.add(REFUSES)
+        await amend.update_endpoint_record(
+            shop.host, shop.backends[1].id, lambda old: replace(old, check_details=())
+        )
+        assert shop.active() == ["shop0", "shop1"]
+
+
+@pytest.mark.parametrize(
+    ("ports", "behaviours", "wait_s"),
+    [
+        (("80/udp",), (REFUSES, REFUSES), 0.1),
+        (("80", "81"), (lambda port: "" if port == 81 else REFUSES, REFUSES), 0.1),
+        (("80",), (REFUSES, ""), 0.1),
+        (("80",), (HANGS, HANGS), INCONCLUSIVE_MAX_S + 5),
+        (("80",), (probe.CheckNotStarted(), REFUSES), INCONCLUSIVE_MAX_S + 5),
+        (("80", "80/udp"), (REFUSES, REFUSES), INCONCLUSIVE_MAX_S + 5),
+    ],
+)
+async def test_backend_that_may_serve_gets_its_share(autojump_clock, monkeypatch, ports, behaviours, wait_s):
+    async with running(monkeypatch, 1, check="", ipv6=True) as shop:
+        await shop.update(ports=ports)
+        await shop.add(*behaviours)
+        await trio.sleep(wait_s)
+        assert shop.active() == ["shop0", "shop1"]

@@ -12,6 +12,7 @@ from meshd.core.plan.elements import DynamicElementStats
 from meshd.core.state.readiness import Flows
 from meshd.core.swim.events import MemberRestarting
 from meshd.errors import KernelError
+from meshd.features.endpoints import amend
 from meshd.features.monitor import frames
 from meshd.features.services import drain, manage
 from meshd.features.services.balancing import dataplane, resets
@@ -89,6 +90,8 @@ async def running(monkeypatch):
             site.one.features.services.ctx, ServiceRequest("blue", "web", ("80:8000",), ("app=web",))
         )
     ).id
+    for host, backend in ((site.one, web1), (site.two, site.web2)):
+        await amend.update_endpoint_record(host, backend.id, lambda old: replace(old, passing=("web",)))
     address = site.one.features.services.service_table[site.service].ips[0]
     for backend in (web1.endpoint, site.web2.endpoint):
         for kind in ("attempt", "open"):
