@@ -169,3 +169,5 @@ class DockerNetwork(Extensible, frozen=True, array_like=True, gc=False):
     # Addresses that Docker reserves for uses other than containers (--aux-address).
     aux_ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=256)] = ()
     internal: bool = False  # Docker's network is --internal. Earlier versions did not store this
+    # The network's name in Docker, or "" if unknown. None until it is matched by name (docker/kept.py).
+    docker_name: Annotated[str, msgspec.Meta(max_length=1024)] | None = None

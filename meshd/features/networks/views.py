@@ -5,6 +5,7 @@ from msgspec.structs import asdict
 
 from meshd.core.state.networks import encrypted
 from meshd.features.networks import cleartext, moves, networks
+from meshd.features.networks.restrictions import restrictions_of
 from meshd.model import Item, text_id
 from meshd.system.agent.cluster import Cluster
 
@@ -52,7 +53,8 @@ class NetworkDetail(NetworkShape, frozen=True):
     ``clear_text`` says why an overlay is not encrypted: "chosen" by the user, or "default". It is "ending"
     until all hosts have confirmed a later encryption, and otherwise empty. ``excluded_hosts`` cannot use
     the network, because its clear text would cross the internet. ``remaining`` lists what still has an
-    address in a retired subnet.
+    address in a retired subnet. ``restrictions`` lists which of "encryption", "policy" and "services" keep
+    the network when its project or its Docker network is removed.
     """
 
     creator: str = ""
@@ -68,6 +70,7 @@ class NetworkDetail(NetworkShape, frozen=True):
     clear_text: str = ""
     excluded_hosts: list[str] = []
     remaining: list[moves.RemainingShape] = []
+    restrictions: list[str] = []
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -108,6 +111,7 @@ def network_detail(cluster: Cluster, item: Item) -> NetworkDetail:
         clear_text=encrypted.BY_DEFAULT if encrypted.is_plain_by_default(body) else body.clear_text,
         excluded_hosts=sorted(map(cluster.host_name, cleartext.excluded_hosts(cluster, body))),
         remaining=moves.remaining(cluster, item.id),
+        restrictions=sorted(restrictions_of(cluster, item.id)),
     )
 
 

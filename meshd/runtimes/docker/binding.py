@@ -17,11 +17,12 @@ import msgspec
 import trio
 
 from meshd import shell
-from meshd.core.state.addresses.layout import AddressLayout, parse_address
+from meshd.core.state.addresses.layout import AddressLayout, Prefix, parse_address
 from meshd.core.state.addresses.singles import grant_index_of, index_or_hash, pseudo_network_id
 from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.docker import (
     LABEL,
+    NAMES_LABEL,
     SHORT_ID,
     CreateArguments,
     check_settings_match,
@@ -29,7 +30,8 @@ from meshd.core.state.networks.docker import (
     record_id,
 )
 from meshd.core.state.networks.lan import needs_ip_range, parent_of, subnets_without_range
-from meshd.core.state.networks.request import NetworkRequest
+from meshd.core.state.networks.pools import choose_ipv4_subnet, choose_ipv6_subnet
+from meshd.core.state.networks.request import NetworkRequest, taken_prefixes
 from meshd.core.state.networks.retired import all_subnets
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.features.endpoints import reserved
@@ -38,6 +40,7 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.networks import networks, twins
 from meshd.features.networks.ensure import creation_lock
 from meshd.features.networks.removal import remove_network
+from meshd.features.networks.restrictions import restrictions_of
 from meshd.features.networks.update import accept_clear_text
 from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, NetworkId, Subnet, Version
 from meshd.runtimes.docker.ownership import OWNER
@@ -71,28 +74,38 @@ def binding_of(tables: Tables, docker_id: str) -> DockerNetwork | None:
     return item.body if item is not None and isinstance(item.body, DockerNetwork) else None
 
 
-def _all_bindings(tables: Tables) -> list[DockerNetwork]:
+def all_bindings(tables: Tables) -> list[DockerNetwork]:
+    """Return this host's records of Docker networks."""
     items = tables.store.live(Kind.DOCKER_NETWORK)
     return [item.body for item in items if isinstance(item.body, DockerNetwork)]
 
 
 def bound_networks(tables: Tables) -> frozenset[str]:
     """Return Docker's ids of the networks that map to meshd's."""
-    return frozenset(each.docker_id for each in _all_bindings(tables))
+    return frozenset(each.docker_id for each in all_bindings(tables))
 
 
-def bindings_to(tables: Tables, network: NetworkId) -> list[DockerNetwork]:
-    """Return this host's Docker networks that map to a network."""
+def bindings_to(tables: Tables, network: NetworkId, *, settled: bool = False) -> list[DockerNetwork]:
+    """Return this host's Docker networks that map to a network.
+
+    ``settled`` omits those that may have its subnet by chance, as their names are unchecked (kept.py).
+    """
     return [
         each
-        for each in _all_bindings(tables)
+        for each in all_bindings(tables)
         if (to := existing_network(tables, each.docker_id)) and to.id == network
+        if not (settled and each.request and each.docker_name is None and docker_names(tables, network))
     ]
+
+
+def docker_names(tables: Tables, network: NetworkId) -> list[str]:
+    """Return the names that a network has had in Docker, if it was created for Docker."""
+    return tables.networks[network].labels.get(NAMES_LABEL, "").split()
 
 
 def networks_using_meshd_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str]:
     """Return the Docker networks whose addresses meshd assigns: all, or those that map to ``network``."""
-    found = bindings_to(tables, network) if network else _all_bindings(tables)
+    found = bindings_to(tables, network) if network else all_bindings(tables)
     return frozenset(each.docker_id for each in found if each.ours)
 
 
@@ -159,7 +172,7 @@ async def ensure_bound_network(cluster: Cluster, cluster_lock: ClusterLock, dock
         return item
     async with cluster.locks.docker_network_lock:
         if (binding := binding_of(cluster, docker_id)) is not None:
-            asked = _stored_request(binding)
+            asked = stored_request(binding)
             if needs_ip_range(asked.driver, asked.mode):  # up to 0.2.2314, the range was optional
                 whole = subnets_without_range(asked.subnets, asked.ip_range)
                 asked = msgspec.structs.replace(asked, ip_range=asked.ip_range + whole)
@@ -170,7 +183,7 @@ async def ensure_bound_network(cluster: Cluster, cluster_lock: ClusterLock, dock
     return item
 
 
-def _stored_request(binding: DockerNetwork) -> NetworkRequest:
+def stored_request(binding: DockerNetwork) -> NetworkRequest:
     """Return the stored request from which the meshd network can be recreated.
 
     Raises Conflict if a newer version of meshd stored the request and this version cannot read it.
@@ -187,20 +200,18 @@ def _stored_request(binding: DockerNetwork) -> NetworkRequest:
 async def remember_encryption(cluster: Cluster, network: bytes) -> None:
     """Add a network's encryption to the stored requests, so that it is never recreated in clear text.
 
-    Raises Unavailable (disk), or the error of ``_stored_request``.
+    Raises Unavailable (disk), or the error of ``stored_request``.
     """
     async with cluster.locks.docker_network_lock:
-        for item in [*cluster.store.live(Kind.DOCKER_NETWORK)]:
-            binding = item.body
-            if not (isinstance(binding, DockerNetwork) and binding.request):
+        for binding in all_bindings(cluster):
+            if not binding.request:
                 continue
             bound = _find_matching_network(cluster, binding)
-            asked = _stored_request(binding)
+            asked = stored_request(binding)
             if bound and bound.id == network and asked.options.get(encrypted.OPTION) != "yes":
                 asked.options[encrypted.OPTION] = "yes"
-                body = msgspec.structs.replace(binding, request=msgspec.json.encode(asked).decode())
-                version = item.version._replace(counter=item.version.counter + 1)
-                await cluster.writer.commit([Item(item.kind, item.id, version, body)])
+                request = msgspec.json.encode(asked).decode()
+                await write_binding(cluster, msgspec.structs.replace(binding, request=request))
 
 
 async def find_or_recreate_by_subnet(
@@ -215,7 +226,7 @@ async def find_or_recreate_by_subnet(
     """
     if chosen in cluster.networks:
         return networks.get_live_network(cluster, chosen)
-    candidates = [each for each in _all_bindings(cluster) if any(one.cidr == cidr for one in each.subnets)]
+    candidates = [each for each in all_bindings(cluster) if any(one.cidr == cidr for one in each.subnets)]
     for network in (chosen, b""):  # b"" is the network of a Docker network that maps by its subnets
         for binding in candidates:
             if binding.network == network:
@@ -223,9 +234,18 @@ async def find_or_recreate_by_subnet(
     return network_that_left(cluster, cidr) or find_network_by_subnets(cluster, [cidr])
 
 
+def free_prefix(cluster: Cluster, v6: bool, draw: bytes) -> Prefix:
+    """Pick an unused prefix by the random bytes ``draw``. Raises Unavailable."""
+    taken = taken_prefixes(cluster.claims, cluster.hosts.values())
+    pools = cluster.settings.pools
+    if v6:
+        return choose_ipv6_subnet(draw, "overlay", pools.v6, cluster.secret, taken)
+    return choose_ipv4_subnet(draw, "overlay", pools.v4, taken)
+
+
 def network_that_left(tables: Tables, cidr: str) -> Item | None:
     """Return the network that has retired a subnet, if one of its Docker networks here has that subnet."""
-    for each in _all_bindings(tables):
+    for each in all_bindings(tables):
         to = existing_network(tables, each.docker_id)
         retired = {one.cidr for one in networks.settings_from_record(to).retired} if to else set()
         if cidr in retired.intersection(one.cidr for one in each.subnets):
@@ -379,11 +399,16 @@ async def _store_binding(
         tuple(kept),
         wanted.internal,
     )
-    key = _binding_record_key(wanted.docker_id)
+    await write_binding(cluster, binding)
+    _keep_aux_addresses(endpoint_ctx, binding, item)
+
+
+async def write_binding(cluster: Cluster, binding: DockerNetwork) -> None:
+    """Store the record of a Docker network. Raises Unavailable (disk)."""
+    key = _binding_record_key(binding.docker_id)
     before = cluster.store.get(*key)
     counter = before.version.counter + 1 if before is not None else 0
     await cluster.writer.commit([Item(*key, Version(0, counter, cluster.me), binding)])
-    _keep_aux_addresses(endpoint_ctx, binding, item)
 
 
 def reserve_aux_addresses(tables: Tables, binding: DockerNetwork) -> None:
@@ -407,7 +432,7 @@ async def move_aux_addresses(endpoint_ctx: EndpointContext, item: Item) -> None:
     obtained does not keep a container from starting.
     """
     cluster = endpoint_ctx.cluster
-    for binding in _all_bindings(cluster):
+    for binding in all_bindings(cluster):
         if not binding.aux_ips or binding.network in (b"", item.id):
             continue
         if existing_network(cluster, binding.docker_id) == item:
@@ -426,7 +451,7 @@ def _keep_aux_addresses(endpoint_ctx: EndpointContext, binding: DockerNetwork, i
 
 def reserve_all_aux_addresses(tables: Tables) -> None:
     """Reserve the auxiliary addresses of every Docker network. Call once, at start."""
-    for binding in _all_bindings(tables):
+    for binding in all_bindings(tables):
         reserve_aux_addresses(tables, binding)
 
 
@@ -437,8 +462,8 @@ def _aux_id(docker_id: str, index: int) -> bytes:
 async def unbind(endpoint_ctx: EndpointContext, docker_id: str) -> None:
     """Delete the record of a Docker network, and detach any endpoints that Docker left on it.
 
-    A network that was created for Docker is removed too, unless it has endpoints on other hosts. Raises
-    Unavailable (disk).
+    A network that was created for Docker is removed too, unless it has restrictions (kept.py) or endpoints on
+    other hosts. Raises Unavailable (disk).
     """
     cluster = endpoint_ctx.cluster
     async with cluster.locks.docker_network_lock:
@@ -462,9 +487,13 @@ async def _remove_bound_network(cluster: Cluster, binding: DockerNetwork) -> Non
     meshd network.
     """
     item = _find_matching_network(cluster, binding)
-    if item is None or LABEL not in networks.settings_from_record(item).labels:
+    if (
+        item is None
+        or LABEL not in networks.settings_from_record(item).labels
+        or restrictions_of(cluster, item.id)
+    ):
         return
-    if all(existing_network(cluster, other.docker_id) != item for other in _all_bindings(cluster)):
+    if all(existing_network(cluster, other.docker_id) != item for other in all_bindings(cluster)):
         # The removal fails while other hosts have endpoints on the meshd network. The last host to delete its
         # Docker network then removes the meshd network.
         with suppress(MeshdError):

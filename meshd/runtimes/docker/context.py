@@ -8,6 +8,7 @@ from meshd.runtimes.docker.containers.containernames import ContainerNameSync
 from meshd.runtimes.docker.containers.defaultaddress import DefaultBindAddress
 from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
 from meshd.runtimes.docker.dns.dnsproxies import DnsProxies
+from meshd.runtimes.docker.kept import KeptNetworks
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 
@@ -24,5 +25,6 @@ class DockerContext:
     dns_proxies: DnsProxies
     requesters: RequesterIdentifier
     default_address: DefaultBindAddress
+    kept_networks: KeptNetworks
     # Each subnet's --ip-range, from RequestPool until CreateNetwork, to which Docker does not pass it.
     requested_ranges: dict[str, str] = field(default_factory=dict)

@@ -18,7 +18,7 @@ from meshd.features.hosts.health import crashed_containers
 from meshd.features.networks.obstacles import OBSTACLES
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.reroute.outdated import RouteChanges
-from meshd.features.services.model.table import ServiceTable
+from meshd.features.services.context import ServiceContext
 from meshd.model import Attachment, Crashes, EndpointId, Kind, Network
 from meshd.runtimes.docker.binding import remember_encryption
 from meshd.runtimes.docker.compose import datalocations, projectsurvey, splitprojects, subnetadvice
@@ -29,6 +29,7 @@ from meshd.runtimes.docker.containers.containernames import ContainerNameSync
 from meshd.runtimes.docker.containers.defaultaddress import DefaultBindAddress
 from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.helper.helperlink import HelperLink
+from meshd.runtimes.docker.kept import KeptNetworks
 from meshd.runtimes.docker.lastruns import list_last_runs
 from meshd.runtimes.docker.moves import list_obstacles
 from meshd.runtimes.docker.networksync import NetworkSync
@@ -72,7 +73,7 @@ class DockerFeature(Feature):
         cluster_lock: ClusterLock,
         resolver: Resolver,
         propagation: PropagationAckTracker,
-        service_table: ServiceTable,
+        service_ctx: ServiceContext,
         policies: PoliciesByNetwork,
     ) -> None:
         self.cluster = cluster
@@ -82,7 +83,8 @@ class DockerFeature(Feature):
         self._endpoint_ctx = endpoint_ctx
         self._cluster_lock = cluster_lock
         self._propagation = propagation
-        self._service_table = service_table
+        self._service_ctx = service_ctx
+        self._service_table = service_ctx.service_table
         self._policies = policies
         self._in_use = trio.Event()
         self.second_copies = LazyPart(cluster, self._build_second_copy_guard, {Kind.DATA_LOCATION: bool})
@@ -125,9 +127,11 @@ class DockerFeature(Feature):
             )
             # dockerd's first requests arrive before the task that starts the helper. They must wait for it.
             names.proxies.expected = True
+            kept = KeptNetworks(self._service_ctx, names.requesters)
+            names.requesters.on_docker_answer.append(kept.match_all)
             self.ctx = DockerContext(
                 cluster, endpoint_ctx, self._cluster_lock, resolver, names, names.proxies, names.requesters,
-                DefaultBindAddress(names.requesters),
+                DefaultBindAddress(names.requesters), kept,
             )  # fmt: skip
             self._in_use.set()
         return self.ctx

@@ -53,7 +53,7 @@ async def list_obstacles(tables: Tables, request: tuple[NetworkId, list[str]]) -
     """List this host's Docker networks and containers that cannot move to these subnets by a restart."""
     network, cidrs = request
     found = []
-    for each in binding.bindings_to(tables, network):
+    for each in binding.bindings_to(tables, network, settled=True):
         if why := _why_unusable(each, cidrs):
             hint = (
                 f"{_replacement_advice(tables, network)}; then run `docker network rm "

@@ -371,6 +371,9 @@ LOCAL_ITEMS: dict[str, Item] = {
     "docker-network-internal": Item(
         Kind.DOCKER_NETWORK, END, Version(0, 0, A), DockerNetwork("decade" * 10, NET, "blue", (), internal=True),
     ),
+    "docker-network-named": Item(
+        Kind.DOCKER_NETWORK, A, Version(0, 0, A), DockerNetwork("beaded" * 10, b"", "blue", (), docker_name="shop"),
+    ),
     "confirmed": Item(Kind.CONFIRMED, b"\xf1" * 16, Version(0, 0, A), Confirmed(NET)),
     "attachment": Item(
         Kind.ATTACHMENT, END, Version(1, 1, A),

@@ -101,13 +101,11 @@ def remove_from_cluster(client: Client, me: str, project: Project, foreign: Set[
             "plain Compose, run: meshctl compose forget"
         )
     remove_unused_services(client, project.name)
-    for name in (each["name"] for each in _created_networks(client, project)):
+    for network in _created_networks(client, project):
+        name = network["name"]
         try:
-            # Without its policy, the network would be open after the next `up`.
-            if client.get("policy", network=name) or any(
-                one["network"] == name for one in client.get("services")
-            ):
-                note(f"network {name} stays, because it has a policy or services: meshctl network rm {name}")
+            if kept := " and ".join(network["restrictions"]):
+                note(f"network {name} stays, with its {kept}; to remove it: meshctl network rm {name}")
             else:
                 client.delete("networks", name)
         except NotFound:  # another host was faster

@@ -18,6 +18,7 @@ from meshctl.switches import means_off
 
 PROJECT_LABEL = "meshd.compose.project"  # marks a network that `up` created, and that `down` may remove
 HOSTS_LABEL = "meshd.compose.hosts"  # release 0.2.1987 listed the project's hosts in it
+NAMES_LABEL = "com.docker.network.names"  # the daemon lists there what Docker has called a network
 CONVERTED_DRIVERS = ("bridge", "overlay", "meshd")
 LAN_DRIVERS = ("macvlan", "ipvlan")
 BRIDGE = "com.docker.network.bridge."
@@ -118,6 +119,8 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
             request["labels"][PROJECT_LABEL] = project.name
             if existing := find_cluster_network(client, request["name"]):
                 _check_existing_network(client, existing, request, fixed)
+            else:
+                _check_no_restricted_predecessor(client, name)
         else:
             continue
         is_current = bound == request["name"] and not dockercli.is_network_obsolete(client, present)
@@ -128,6 +131,19 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
         users = (each for each in project.services if key in project.services[each].get("networks", ()))
         _check_hosts_may_use(found[key], set().union(*map(placement.hosts, users)))
     return found
+
+
+def _check_no_restricted_predecessor(client: Client, name: str) -> None:
+    """Raise Failed if a new network would replace a restricted one that plain Compose has created."""
+    for found in (find_cluster_network(client, each["name"]) for each in client.get("networks")):
+        if name in found.get("labels", {}).get(NAMES_LABEL, "").split() and found["restrictions"]:
+            old = found["name"]
+            raise Failed(
+                f"a new network {name} would lack the {' and '.join(found['restrictions'])} of {old}",
+                f"to keep {old}, add `network: {old}` to the network's driver_opts; to discard it, run "
+                f"docker compose down and meshctl network rm {old}",
+                unchanged=True,
+            )
 
 
 def _check_hosts_may_use(network: Network, hosts: set[str]) -> None:

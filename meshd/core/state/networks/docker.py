@@ -42,6 +42,7 @@ LABEL = "com.docker.network.id"
 """The name of the label that a network gets from `docker network create`. The label's value is the id that
 the creating Docker engine gave the network.
 """
+NAMES_LABEL = "com.docker.network.names"  # the names that it has had in Docker, separated by spaces
 
 
 def record_id(docker_id: str) -> bytes:

@@ -25,7 +25,7 @@ from meshd.core.state.networks.docker import SHORT_ID, CreateArguments
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.core.state.networks.subnets import parse_prefix
 from meshd.core.state.readiness import Health
-from meshd.errors import AddressInUse, BadRequest, InUse, MeshdError, NotFound
+from meshd.errors import AddressInUse, BadRequest, Conflict, InUse, MeshdError, NotFound
 from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import amend, reserved
@@ -103,7 +103,13 @@ async def create_network(ctx: DockerContext, request: cnm.CreateNetwork) -> None
     if wanted.ours:
         ranges = [ctx.requested_ranges.pop(cidr) for cidr in ranges if cidr in ctx.requested_ranges]
     wanted = msgspec.structs.replace(wanted, ip_range=tuple(ranges))
-    await docker.bind_docker_network(ctx.endpoint_ctx, ctx.cluster_lock, wanted)
+    try:
+        await docker.bind_docker_network(ctx.endpoint_ctx, ctx.cluster_lock, wanted)
+    except Conflict:  # perhaps with the settings of a kept network
+        if wanted.ours or "network" in wanted.options:
+            raise
+        await ctx.kept_networks.vacate(wanted.subnets)
+        await docker.bind_docker_network(ctx.endpoint_ctx, ctx.cluster_lock, wanted)
     await ctx.requesters.hold()
 
 
@@ -144,6 +150,7 @@ async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cn
     await docker.rebuild_binding(
         cluster, request.NetworkID, _without_prefix_length(interface.Address or interface.AddressIPv6)
     )
+    await ctx.kept_networks.before_start(request.NetworkID)
     network = await docker.ensure_bound_network(cluster, ctx.cluster_lock, request.NetworkID)
     await docker.move_aux_addresses(ctx.endpoint_ctx, network)
     layout = AddressLayout.of(network)

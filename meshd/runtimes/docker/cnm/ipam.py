@@ -15,8 +15,6 @@ from typing import NamedTuple
 from meshd.core.plan import names
 from meshd.core.plan.recovered import is_recovered
 from meshd.core.state.addresses.layout import EXCLUDED, AddressLayout, Ip, Prefix, parse_address
-from meshd.core.state.networks.pools import choose_ipv4_subnet, choose_ipv6_subnet
-from meshd.core.state.networks.request import taken_prefixes
 from meshd.core.state.networks.retired import all_subnets
 from meshd.core.state.networks.subnets import choose_gateways, parse_prefix
 from meshd.errors import BadRequest, Conflict, NotFound
@@ -75,7 +73,7 @@ async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestP
         found = networks.find_by_name_or_id(cluster, name)
         subnet = _select_subnet(found, wanted, 6 if ask.V6 else 4)
     else:
-        subnet = wanted or _random_free_prefix(cluster, ask.V6)
+        subnet = wanted or binding.free_prefix(cluster, ask.V6, cluster.entropy(ID_BYTES))
         found = binding.find_network_by_subnets(cluster, [str(subnet)])
         if left := binding.network_that_left(cluster, str(subnet)):  # the two pools would have the same id
             raise Conflict(
@@ -113,16 +111,6 @@ def _select_subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
         raise BadRequest(f"network {name} has no IPv6 subnet", "omit --ipv6")
     what = f"network {name} has no IPv4 subnet, but this Docker engine requests one"
     raise BadRequest(what, "Docker 28 or later can create an IPv6-only network: --ipv4=false --ipv6")
-
-
-def _random_free_prefix(cluster: Cluster, v6: bool) -> Prefix:
-    """Pick a random unused prefix. Raises Unavailable."""
-    taken = taken_prefixes(cluster.claims, cluster.hosts.values())
-    pools = cluster.settings.pools
-    draw = cluster.entropy(ID_BYTES)
-    if v6:
-        return choose_ipv6_subnet(draw, "overlay", pools.v6, cluster.secret, taken)
-    return choose_ipv4_subnet(draw, "overlay", pools.v4, taken)
 
 
 def _gateway(item: Item, subnet: Prefix) -> str:

@@ -56,6 +56,7 @@ class RequesterIdentifier:
         self._installation = self._load_installation()
         self._turn = trio.StrictFIFOLock()
         self._starts = starts.StartingContainerFinder(cluster.settings.docker.socket)
+        self.on_docker_answer = [self._refresh_installation_info]  # background tasks
 
     async def identify(self, network: NetworkId, name: str = "") -> RequestingContainer:
         """Return the container that is asking for an address, with the addresses to offer it.
@@ -163,6 +164,11 @@ class RequesterIdentifier:
         words = await self._ask_helper_or_docker("joining", question)
         return msgspec.json.decode(words[0], type=ContainerFacts) if words else None
 
+    async def network_name(self, network: str) -> str:
+        """Return the name of the network with this id in Docker, or "" if it is unknown."""
+        words = await self._ask_helper_or_docker("network", joining.ContainerQuery("", network, ""))
+        return words[0] if words else ""
+
     async def saved(self, ids: Sequence[str]) -> dict[str, SavedContainerConfig] | None:
         """Return Docker's state of those containers that are stopped, by id. None if it cannot be read."""
         found: dict[str, SavedContainerConfig] = {}
@@ -209,7 +215,7 @@ class RequesterIdentifier:
                     return await proxies.link.ask(verb, subject)
                 if settings.names and verb in joining.VERBS:
                     return await joining.answer_container_query(
-                        settings.socket, verb, subject, is_up=verb == "member"
+                        settings.socket, verb, subject, is_up=verb != "joining"
                     )
                 if settings.names and verb != "hold":
                     return await self._starts.answer(verb, subject)
@@ -224,7 +230,8 @@ class RequesterIdentifier:
     ) -> None:
         """Take note of Docker's description of a container. An empty one means that dockerd has answered."""
         if not container:
-            self._cluster.tasks.background(self._refresh_installation_info)
+            for task in self.on_docker_answer:
+                self._cluster.tasks.background(task)
         elif container[0].sandbox:
             name = next((each.name for each in container if each.name), "")
             await self._record_endpoint_container(endpoints, _container_ref(container[0].sandbox[0], name))

@@ -20,6 +20,7 @@
     exits JSON      list the containers that may have crashed (runs.py)
     joining JSON    describe the starting container that has an endpoint (joining.py)
     member JSON     name that container
+    network JSON    name the endpoint's network
     compose JSON    list a Compose project's containers and volumes (projects.py)
     bind-address PID  give that dockerd's default address for published ports (bindaddress.py)
     ping            list the keys whose namespace Docker has dropped

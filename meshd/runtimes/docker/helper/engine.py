@@ -221,7 +221,7 @@ class _InspectedContainer(NamedTuple):
 async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     """Yield the description of each container's endpoints, until the engine's event stream ends.
 
-    Yields [] once the engine answers, then a list for each running container, and then one whenever a
+    Yields [] once the engine answers, and for a new network. Yields a list per running container, and when a
     container is started, (dis)connected, renamed, paused, unpaused or signalled, when it ends, or its health
     changes. A container with labels for meshd is also reported while it is stopped, and when it is created or
     removed, because its image may be gone by the time it starts. Raises UNANSWERED, trio.TooSlowError.
@@ -244,6 +244,8 @@ async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], No
                 ended = exits.note(
                     event.container, event.Action, event.Actor.Attributes, event.time_ns / 10**9, stop_signal
                 )
+                if (event.Type, event.Action) == ("network", "create"):
+                    yield []
                 if event.Action in ("create", "destroy") and not _is_tracked(event.Actor.Attributes):
                     continue
                 if event.Action == "destroy":

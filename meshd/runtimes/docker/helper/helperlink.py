@@ -23,7 +23,7 @@ SOCKETS_MAX = 3  # per message
 Verb = Literal[
     "ping", "intercept", "await", "listeners", "release", "udp", "tcp", "probe", "forwarders", "resolvers",
     "installation", "survey", "locked", "hold", "joining", "member", "route", "snapshot", "compose",
-    "stopped", "exits", "ports", "bind-address", "on-link",
+    "stopped", "exits", "ports", "bind-address", "on-link", "network",
 ]  # fmt: skip
 
 

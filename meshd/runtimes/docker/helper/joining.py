@@ -17,7 +17,7 @@ from meshd.runtimes.docker.helper import engine
 from meshd.runtimes.docker.helper.datadir import DockerdInfo
 from meshd.runtimes.docker.helper.engine import ContainerFacts
 
-VERBS = ("joining", "member")
+VERBS = ("joining", "member", "network")
 SHORT_ID = 12
 ANSWER_S, BOOTING_ANSWER_S = 3.0, 0.5  # a booting dockerd starts containers before it answers any request
 
@@ -55,13 +55,16 @@ class _SavedContainerConfig(msgspec.Struct, frozen=True):
 async def answer_container_query(path: str, verb: str, subject: str, *, is_up: bool) -> list[str]:
     """Answer "joining" with the container's facts and "member" with its name, or with [] if they are unknown.
 
-    ``path`` is Docker's socket. Raises engine.UNANSWERED, trio.TooSlowError.
+    "network" gets the network's name. ``path`` is Docker's socket.
+    Raises engine.UNANSWERED, trio.TooSlowError.
     """
     asked = msgspec.json.decode(subject, type=ContainerQuery)
     if verb == "member" and not is_up:
         return []
     with trio.fail_after(ANSWER_S if is_up else BOOTING_ANSWER_S):
         network = await engine.get(path, f"/networks/{quote(asked.network, safe='')}", _Network)
+        if verb == "network":
+            return [network.Name]
         names = [
             each.Name for each in (network.Containers or {}).values() if each.EndpointID == asked.endpoint
         ]

@@ -33,6 +33,11 @@ class Engine:
         self.log = Log()
         self.api = CnmApi(cluster.features.docker.ctx, AccessPolicy(OWN, None), log=self.log)
         self.status = 0
+        self.names = {}  # the names of Docker's networks, by id
+        cluster.features.docker.ctx.requesters.network_name = self._network_name
+
+    async def _network_name(self, docker_id):
+        return self.names.get(docker_id, "")
 
     async def post(self, method, body=None, peer=ROOT):
         raw = b"" if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
