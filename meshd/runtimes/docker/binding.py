@@ -328,6 +328,13 @@ async def bind_docker_network(
                 check_settings_match(networks.settings_from_record(there), wanted)
                 if asked.options.get(encrypted.OPTION) == "no":
                     await accept_clear_text(cluster, there)
+            elif needs_ip_range(asked.driver, asked.mode) and not wanted.ours:
+                raise BadRequest(
+                    "a new LAN network needs an --ip-range, which Docker's own IPAM does not pass on",
+                    "add --ipam-driver meshd (in Compose: ipam.driver), and an --ip-range outside the "
+                    "router's DHCP pool in which no machine has a fixed address",
+                    unchanged=True,
+                )
             item = there or await networks.create_network(cluster, asked)
         facts = networks.settings_from_record(item)
         if needs_ip_range(asked.driver, asked.mode):  # so that this host recreates it with the same range

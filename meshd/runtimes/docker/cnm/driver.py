@@ -99,9 +99,8 @@ async def refuse_swarm_call(ctx: DockerContext, _request: cnm.EmptyBody) -> None
 async def create_network(ctx: DockerContext, request: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
     wanted = _parse_create_arguments(request)
-    ranges = [subnet.cidr for subnet in wanted.subnets]  # Docker's own IPAM keeps its range to itself
-    if wanted.ours:
-        ranges = [ctx.requested_ranges.pop(cidr) for cidr in ranges if cidr in ctx.requested_ranges]
+    cidrs = [subnet.cidr for subnet in wanted.subnets]
+    ranges = [ctx.requested_ranges.pop(cidr) for cidr in cidrs if cidr in ctx.requested_ranges]
     wanted = msgspec.structs.replace(wanted, ip_range=tuple(ranges))
     try:
         await docker.bind_docker_network(ctx.endpoint_ctx, ctx.cluster_lock, wanted)

@@ -6,7 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.errors import Conflict
+from meshd.features.networks.removal import remove_network
 from meshd.model import text_ip
+from meshd.runtimes.docker.binding import ensure_bound_network
 from meshd.runtimes.docker.cnm.plugin import PoolRequestLoopDetector
 from meshd.runtimes.docker.cnm.protocol import RequestPool, RequestPoolResponse
 from meshd.system.kernel.host.underlay import DefaultRoute, HostRoute
@@ -42,6 +44,20 @@ async def test_another_pool_is_drawn_as_often_as_docker_wants_one():
     engine = await site()
     drawn = [(await engine.well("IpamDriver.RequestPool", {"Pool": ""}))["Pool"] for _ in range(6)]
     assert len(set(drawn)) > 1
+
+
+async def test_dockers_own_ipam_can_join_a_lan_network_but_not_create_one():
+    engine = Engine(World().hosts[0])
+    cluster, pool = engine.cluster, "10.44.0.0/24"
+    lan = {"pool": pool, "gateway": "10.44.0.1/24", "options": {"driver": "macvlan", "parent": "eth0"}}
+    assert "--ipam-driver meshd" in (await engine.create(**lan))["Err"]
+    assert not cluster.networks
+
+    await blue(cluster, "yard", "macvlan", (pool,), parent="eth0", ip_range=("10.44.0.128/25",))
+    assert await engine.create(**lan) == {}
+    await remove_network(cluster, "yard")
+    recreated = await ensure_bound_network(cluster, cluster.features.networks.cluster_lock, NET)
+    assert recreated.body.ip_range == ("10.44.0.128/25",)
 
 
 async def test_of_lans_with_one_subnet_docker_keeps_its_own_and_has_to_name_another():
