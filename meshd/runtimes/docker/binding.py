@@ -343,7 +343,7 @@ async def bind_docker_network(
                 text for text in facts.ip_range if any(map(ipaddress.ip_network(text).overlaps, subnets))
             )
             asked = msgspec.structs.replace(asked, ip_range=tuple(ranges))
-        if encrypted.is_encrypted(facts):
+        if encrypted.is_encrypted(facts) and not docker_names(cluster, item.id):  # else see kept.py
             asked.options[encrypted.OPTION] = "yes"  # as in ``remember_encryption``
         try:
             await _store_binding(endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())

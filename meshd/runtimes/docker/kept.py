@@ -10,6 +10,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from meshd.core.state.networks.docker import LABEL, NAMES_LABEL
+from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.retired import active_subnets
 from meshd.errors import Conflict, MeshdError
@@ -64,6 +65,8 @@ class KeptNetworks:
                 await self._update(bound, NetworkUpdate(labels={NAMES_LABEL: " ".join([*names, name])}))
             binding = replace(binding, name=cluster.networks[bound].name, docker_name=name)
             await docker.write_binding(cluster, binding)
+        if is_encrypted(cluster.networks[bound]):
+            await docker.remember_encryption(cluster, bound)
 
     async def vacate(self, subnets: Sequence[Subnet]) -> None:
         """Move a kept network away from subnets that Docker's own IPAM has picked for another network."""

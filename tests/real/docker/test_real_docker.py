@@ -542,7 +542,7 @@ BAD = {
     "host": (("-o", "network=host", "--ipam-driver", "meshd"), "host's own namespace"),
     "no IPv6 there": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--ipv6"), "has no IPv6 subnet"),
     "not internal there": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--internal"), "omit --internal"),
-    "a parent that is not there": (("-o", "driver=macvlan", "-o", "mode=l2", "--subnet", "10.5.0.0/24"), "macvlan has no mode 'l2'"),
+    "a parent that is not there": (("--ipam-driver", "meshd", "-o", "driver=macvlan", "-o", "mode=l2", "--subnet", "10.5.0.0/24"), "macvlan has no mode 'l2'"),
     "a cipher": (("-o", "encrypted=aes", "--subnet", "10.5.0.0/24"), "option encrypted cannot be 'aes'"),
 }  # fmt: skip
 

@@ -189,7 +189,11 @@ async def test_the_pool_and_the_gateway_are_the_networks():
         ({"encrypted": "aes"}, {"pool": "10.9.0.0/24"}, "option encrypted cannot be 'aes'"),
         ({"driver": "nosuch"}, {"pool": "10.9.0.0/24"}, "unknown driver 'nosuch'; one of overlay"),
         ({"mode": "bridge"}, {"pool": "10.9.0.0/24"}, "an overlay network has no mode"),
-        ({"driver": "macvlan", "mode": "l2"}, {"pool": "10.9.0.0/24"}, "macvlan has no mode 'l2'"),
+        (
+            {"driver": "macvlan", "mode": "l2"},
+            {"pool": "10.9.0.0/24", "ipam": {}},
+            "macvlan has no mode 'l2'",
+        ),
         (
             {"broadcast": "maybe"},
             {"pool": "10.9.0.0/24"},
