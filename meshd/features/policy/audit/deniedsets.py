@@ -27,6 +27,7 @@ class KernelDeniedFlow(NamedTuple):
     idle_s: float  # the time since the last packet
     sender: bytes = b""  # for incoming multicast and broadcast frames, their source MAC
     by_other: bool = False  # another policy has denied the flow (otherpolicy.py)
+    remote: bytes = b""  # instead of ``device``, the id of the endpoint behind another host's published port
 
 
 def parse_denied_element(element: SetElementKey, usage: DynamicElementStats) -> KernelDeniedFlow:

@@ -52,6 +52,8 @@ class FlowEndResolver:
         Return None if its network is gone, or if another policy has denied it and now allows it.
         """
         own = _endpoint_at_time(self._devices, denied.device, at)
+        if denied.remote in self._tables.endpoints:
+            own = KnownEndpoint(denied.remote, self._tables.endpoints[denied.remote])
         if own is None or (network := own.endpoint.network) not in self._tables.networks:
             return None
         egress = denied.direction == EGRESS

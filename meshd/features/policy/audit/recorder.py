@@ -22,6 +22,7 @@ from meshd.features.policy.audit.history import DeniedFlowHistory, DeniedFlowKey
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains.replies import DomainRuleEnforcer
 from meshd.features.policy.enforce.enforcer import Enforcer
+from meshd.features.policy.enforce.remoteports import RemotePortRuleset
 from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
 from meshd.features.policy.nftables.chains import DENIED_MAX
 from meshd.model import Endpoint
@@ -42,7 +43,14 @@ AT_ONCE = 250  # flows per turn of the event loop
 class DeniedFlowRecorder:
     """Keeps this host's denied flows."""
 
-    def __init__(self, ctx: PolicyContext, enforcer: Enforcer, domain_rules: DomainRuleEnforcer) -> None:
+    def __init__(
+        self,
+        ctx: PolicyContext,
+        enforcer: Enforcer,
+        domain_rules: DomainRuleEnforcer,
+        remote_ports: RemotePortRuleset,
+    ) -> None:
+        self._remote_ports = remote_ports
         self._ctx = ctx
         self._enforcer = enforcer
         self._domain_rules = domain_rules
@@ -134,16 +142,30 @@ class DeniedFlowRecorder:
             found |= {each: (denied, now) for each, denied in others.items() if denied}
             if len(others) >= DENIED_MAX:
                 self.history.gaps |= dict.fromkeys(filter(self._ctx.other.covers, cluster.networks), began)
+            remote = await self._read_remote_ports()
+            found |= {each: (denied, now) for each, denied in remote.items() if denied}
             with trio.CancelScope(shield=True):  # or the next reading would count these packets again
                 is_urgent = await self._add_to_history(found, began)
                 pause = max(0, len(self.history.flows) - SMALL) * PER_FLOW_S + (0 if is_urgent else SAVE_S)
                 if abs(began - self._saved_at) >= pause:
                     await self._save_history()
-                if done := found.keys() - others.keys() - self._waiting_since.keys():
-                    await cluster.reconciler.unlearn(tables, done)
-                if done := others.keys() - self._waiting_since.keys():
-                    await cluster.reconciler.unlearn(self._ctx.other.tables, done)
+                for ruleset, keys in (
+                    (tables, found.keys() - others.keys() - remote.keys()),
+                    (self._ctx.other.tables, others.keys()),
+                    (self._remote_ports, remote.keys()),
+                ):
+                    if done := keys - self._waiting_since.keys():
+                        await cluster.reconciler.unlearn(ruleset, done)
             self._former = [each for each in self._former if began - each.ended < FORMER_S]
+
+    async def _read_remote_ports(self) -> dict[SetElementKey, KernelDeniedFlow | None]:
+        """Return the denied calls to other hosts' published ports."""
+        ruleset = self._remote_ports
+        found: dict[SetElementKey, KernelDeniedFlow | None] = {}
+        for name in ("denied4", "denied6") if ruleset.publishers else ():
+            learned = await self._ctx.cluster.reconciler.learned(ruleset, name)
+            found |= {each: ruleset.denied_flow(each, use) for each, use in learned.items() if use.packets}
+        return found
 
     async def _add_to_history(
         self, found: dict[SetElementKey, tuple[KernelDeniedFlow, float]], now: float

@@ -150,8 +150,8 @@ class PolicySnapshot(NamedTuple):
             self.policy, source.peer, service.peer_for(source.peer.ip), port.protocol, target
         )
         both = Verdict(
-            dropped=first.dropped + tuple(each for each in verdict.dropped if each == INGRESS),
-            audited=first.audited + tuple(each for each in verdict.audited if each == INGRESS),
+            dropped=first.dropped + verdict.for_ingress().dropped,
+            audited=first.audited + verdict.for_ingress().audited,
             rules=tuple(sorted({*first.rules, *verdict.rules})),
         )
         return FlowOutcome(source, destination, ProtocolPortRange(port.protocol, target, target), both)

@@ -201,6 +201,11 @@ class Verdict(NamedTuple):
         """Whether the flow is delivered."""
         return not self.dropped
 
+    def for_ingress(self) -> "Verdict":
+        """Return the verdict of the destination's isolation alone."""
+        dropped, audited = ((INGRESS,) if INGRESS in each else () for each in (self.dropped, self.audited))
+        return self._replace(dropped=dropped, audited=audited)
+
 
 def decide_flow_verdict(
     policy: Policy, source: FlowPeer, destination: FlowPeer, protocol: str, port: int

@@ -114,7 +114,10 @@ class PeerClassNumbers:
         """Reserve and return the number that stands for a class of remote ends in the nftables sets."""
         if peers.selectors == {ANY} and peers.targets is None:
             return ALL_PEERS[peers.version]
-        text = repr((peers.version, sorted(map(str, peers.selectors)), peers.targets))
+        return self.take_for(network, repr((peers.version, sorted(map(str, peers.selectors)), peers.targets)))
+
+    def take_for(self, network: NetworkId, text: str) -> int:
+        """Reserve and return a number for the class that ``text`` describes."""
         number = int.from_bytes(hashlib.blake2b(network + text.encode(), digest_size=4).digest(), "big")
         while number < FIRST_CLASS or number in self._taken or number >= 0xFFFF0000:
             number = (number + FIRST_CLASS + 1) % (1 << 32)

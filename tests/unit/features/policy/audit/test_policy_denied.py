@@ -292,6 +292,7 @@ async def test_the_history_survives_a_restart_and_a_damaged_file_is_set_aside(si
             cluster.features.policy.policy_ctx,
             cluster.features.policy.enforcer,
             cluster.features.policy.domain_rules,
+            cluster.features.policy.remote_ports,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(own.run)
@@ -321,6 +322,7 @@ async def test_a_new_flow_is_saved_at_once_unless_the_list_is_large(
             cluster.features.policy.policy_ctx,
             cluster.features.policy.enforcer,
             cluster.features.policy.domain_rules,
+            cluster.features.policy.remote_ports,
         ),
     )
     async with trio.open_nursery() as nursery:
