@@ -1,4 +1,4 @@
-"""Tells the user which published ports a host's firewall closes, and how to open them."""
+"""Tells the user which published ports are closed on a host, and how to open them."""
 
 import contextlib
 from collections.abc import Collection, Sequence
@@ -6,8 +6,13 @@ from typing import TypedDict
 
 from meshctl.client import Client
 from meshctl.errors import CommandError
-from meshctl.report import warn
+from meshctl.report import note, warn
 from meshctl.table import abbreviate_names
+
+WITHHELD = (
+    "a host that joins opens no earlier port, unless it is on a private LAN that has the port already; "
+    "to open one, publish it with @* or @HOST,..."
+)
 
 
 class ClosedPort(TypedDict):
@@ -41,3 +46,10 @@ def warn_about(client: Client, owners: Collection[str] = (), **filters: str | in
             if not owners or port["owner"] in owners:
                 hosts.setdefault(describe(port), []).append(port)
     warn(*(f"port {describe(same[0], [each['host'] for each in same])}" for same in hosts.values()))
+
+
+def note_withheld_services(client: Client) -> None:
+    """Name the services that this host does not publish, because it joined later."""
+    with contextlib.suppress(CommandError):  # the host has joined in any case
+        if services := client.get("withheld-services"):
+            note(f"this host does not publish {abbreviate_names(services)}: {WITHHELD}")

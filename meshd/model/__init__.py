@@ -110,3 +110,4 @@ from meshd.model.services import Replaced as Replaced
 from meshd.model.services import Rule as Rule
 from meshd.model.services import RuleHistory as RuleHistory
 from meshd.model.services import Service as Service
+from meshd.model.services import Withheld as Withheld

@@ -41,6 +41,7 @@ from meshd.model.services import (
     Rule,
     RuleHistory,
     Service,
+    Withheld,
 )
 
 
@@ -74,6 +75,7 @@ class Kind(enum.IntEnum):
     CRASHES = 18  # a host's crashed containers. id: host id
     APPLIED = 19  # the files for `apply` that have listed an object. id: hash of the object's key
     GUEST_ADDRESS = 20  # the guest that had an address last. id: hash of network and address; never deleted
+    WITHHELD = 21  # the services that were published before a host joined. id: host id
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
     ATTACHMENT = 34  # a local endpoint's network namespace and devices. id: endpoint id
@@ -180,6 +182,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.CRASHES: KindSpec(Crashes),  # not signed: it only raises alarms
     Kind.APPLIED: KindSpec(AppliedObject, AppliedObject),  # not signed: it grants nothing
     Kind.GUEST_ADDRESS: KindSpec(GuestAddress),  # not signed: the address's owner still has to grant it
+    Kind.WITHHELD: KindSpec(Withheld),  # not signed: like HOST, a host's own description
     Kind.ADMISSION: KindSpec(Admission, signed=True, restorable=False),
     Kind.FORGOTTEN: KindSpec(Forgotten, signed=True, once_unsigned=True),
     Kind.RING_KEY: KindSpec(RingKeyFacts, signed=True, once_unsigned=True, restorable=False),

@@ -56,6 +56,15 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     former_ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=2)] = ()
     former_creator: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     former_grant: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    # Those of ``published`` that the user has opened on all hosts with "@*" (plan/withheld.py).
+    everywhere: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
+
+
+class Withheld(Extensible, frozen=True, array_like=True, gc=False):
+    """The services that a host does not publish, because it joined after them. Only that host writes it."""
+
+    # Hashes of the services, concatenated (plan/withheld.py). None stands for all that other hosts created.
+    marks: bytes | None = None
 
 
 class LanClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -1,4 +1,4 @@
-"""Gives hosts in memory other addresses, such as public ones."""
+"""Gives hosts in memory other addresses, such as public ones, and lists the ports that they open."""
 
 from ipaddress import ip_address
 
@@ -18,3 +18,11 @@ def move_to(host, address, *, hidden=False, joined_after_upgrade=True):
     for each in host.world.hosts:
         each.knows(host.me, Rank.ALIVE, replace(each.members[host.me].facts, address=packed, hidden=hidden))
         each.take(Item(Kind.HOST, host.me, Version(0, before.version.counter + 1, host.me), facts))
+
+
+async def open_host_ports(host):
+    """Return the services' ports that a host forwards."""
+    services = host.features.services
+    await services.data_plane.settled()
+    forwarded = services.data_plane.balancer.publishing.forwarded
+    return {each.called() for id_ in services.service_table for each in forwarded(id_)}

@@ -12,6 +12,7 @@ import hashlib
 import itertools
 from collections.abc import MutableSet
 from functools import cache
+from ipaddress import ip_address, ip_network
 from types import SimpleNamespace
 from unittest import mock
 
@@ -167,11 +168,11 @@ class _HostIds(MutableSet):
 
 
 @cache
-def _records(number):
+def _records(number, address=""):
     """Return the MEMBER and HOST records of hostN. Its private key is its id, twice."""
     name = f"host{number}"
     me = hashlib.blake2b(name.encode(), digest_size=16).digest()
-    address = Address(f"192.0.2.{number}", 7947).packed
+    address = Address(address or f"192.0.2.{number}", 7947).packed
     facts = MemberFacts(
         name,
         address,
@@ -236,10 +237,34 @@ class World:
         host.tasks.start(self)
         return host
 
+    def join(self, address, lan=None, *, synced=True):
+        """Add a host that has no records yet. It hears the members in ``lan``, its private subnet, directly."""
+        own = _records(len(self.hosts) + 1, address)
+        members = [each.store.get(Kind.MEMBER, each.me) for each in self.hosts]
+        new = self._host(*own, [own[0], *members])
+        new.private_lan = lan and ip_network(lan)
+        new.node.freshness.note_empty_start(self.time)
+        new.features.services.newcomer.start()
+        self.hosts.append(new)
+        for item in (*own, new.store.get(Kind.WITHHELD, new.me)):
+            self.spread(new, item)
+        for member in members:
+            if lan and ip_address(member.body.address) in new.private_lan:
+                new.node.routes.heard(member.id, new.members[member.id].address, self.time)
+        if synced:
+            self.finish_joining(new)
+        return new
+
+    def finish_joining(self, new):
+        new.peers.streams.sync(self.hosts[0].me, None)
+        new.gossip.pump()
+        self.spread(new, new.store.get(Kind.WITHHELD, new.me))
+
     def restart(self, host):
         """Replace a host by a new one that has loaded its records, and return the new one."""
         own = (host.store.get(kind, host.me) for kind in (Kind.MEMBER, Kind.HOST))
         restarted = self._host(*own, host.store.everything())
+        restarted.private_lan = host.private_lan
         self.hosts[self.hosts.index(host)] = restarted
         return restarted
 

@@ -63,9 +63,10 @@ settings = combine_options(  # shared by create and update
         "-p",
         "--publish",
         "published",
-        metavar="[ADDRESS:]HOST_PORT:PORT[/udp][@HOST,...]",
+        metavar="[ADDRESS:]HOST_PORT:PORT[/udp][@HOST,...|@*]",
         text="Open HOST_PORT on every host, and forward it to the service's PORT. With an ADDRESS or a "
-        "subnet, or with the names of hosts, open it only there. Both ports can be ranges.",
+        "subnet, or with the names of hosts, open it only there. A host that joins later opens it only on "
+        "the same private LAN, or with @*. Both ports can be ranges.",
     ),
     checkoptions.options,
     repeatable_option(

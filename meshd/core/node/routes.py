@@ -203,6 +203,10 @@ class PeerPathSelector:
         """Return the address at which a peer sees this host, or b"" if that is the recorded one."""
         return self._route(peer).seen
 
+    def has_heard_directly(self, member: Member) -> bool:
+        """Return whether a member's datagrams have come from its recorded address, so without NAT."""
+        return self._heard.get(member.id) == member.address
+
     def is_elsewhere(self, address: Address) -> bool:
         """Return whether an address is that of a host behind NAT at another site, and so leads nowhere."""
         return address in self._elsewhere

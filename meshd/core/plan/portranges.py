@@ -2,6 +2,7 @@
 
 Records store these values as text. Versions of meshd without addresses, ranges or hosts (``8080:80@a,b``)
 cannot parse these forms and skip the whole value, so they leave the port closed instead of open everywhere.
+They could not parse ``@*`` either, so records keep that apart, in ``Service.everywhere``.
 """
 
 import functools
@@ -20,15 +21,16 @@ PORT_HIGHEST = 65_535
 PROTOCOLS = {"tcp": 6, "udp": 17}
 FORMS = {
     "port": "PORT[:BACKEND_PORT][/udp], such as 80:8000, 53/udp or 10000-10099/udp",
-    "publish": "[ADDRESS:]HOST_PORT[:PORT][/udp][@HOST,...], such as 8080:80, 10.0.0.0/24:5432:5432, "
+    "publish": "[ADDRESS:]HOST_PORT[:PORT][/udp][@HOST,...|@*], such as 8080:80, 10.0.0.0/24:5432:5432, "
     "[fd00::1]:80:80 or 80:80@host1,host2",
 }
+EVERYWHERE = "@*"
 
 Subnet = IPv4Network | IPv6Network
 
 _WHERE = r"\[[0-9A-Fa-f:.]+(?:/[0-9]{1,3}\]|\](?:/[0-9]{1,3})?)|[0-9]+\.[0-9.]+(?:/[0-9]{1,2})?"
 _PORTS = r"([0-9]{1,5})(?:-([0-9]{1,5}))?"
-_HOSTS = r"[\w.-]+(?:,[\w.-]+)*"
+_HOSTS = r"\*|[\w.-]+(?:,[\w.-]+)*"
 _SYNTAX = re.compile(rf"(?:({_WHERE}):)?{_PORTS}(?::{_PORTS})?(?:/([A-Za-z]+))?(?:@({_HOSTS}))?")
 
 
@@ -41,11 +43,12 @@ class PortRangeMapping(NamedTuple):
     size: int = 1  # the number of ports
     where: Subnet | None = None  # a published port is open only on the hosts' addresses in this subnet
     hosts: tuple[str, ...] = ()  # the sorted names of the hosts on which it is open; empty for all hosts
+    everywhere: bool = False  # the user has said all hosts, which includes any that joins (withheld.py)
 
     def __str__(self) -> str:
         ports = f"{self._format_range(self.port)}:{self._format_range(self.target)}"
         hosts = f"@{','.join(self.hosts)}" if self.hosts else ""
-        return f"{self._prefix()}{ports}/{self.protocol}{hosts}"
+        return f"{self._prefix()}{ports}/{self.protocol}{EVERYWHERE if self.everywhere else hosts}"
 
     def called(self) -> str:
         """Describe what clients call, as in "8080/tcp" or "192.0.2.1:8080-8089/tcp"."""
@@ -103,11 +106,13 @@ class PortRangeMapping(NamedTuple):
         where = other.where if self.covers_addresses_of(other) else self.where
         hosts = tuple(filter(other.has_host, self.hosts)) or other.hosts
         target = self.target_port_of(shared[0])
-        return PortRangeMapping(shared[0], target, self.protocol, len(shared), where, hosts)
+        everywhere = self.everywhere and other.everywhere
+        return PortRangeMapping(shared[0], target, self.protocol, len(shared), where, hosts, everywhere)
 
     def covers(self, other: "PortRangeMapping") -> bool:
         """Return whether this range has all ports, addresses and hosts of ``other``."""
         has_hosts = all(map(self.has_host, other.hosts)) if other.hosts else not self.hosts
+        has_hosts &= self.everywhere or not other.everywhere
         return has_hosts and len(self.shared(other)) == other.size and self.covers_addresses_of(other)
 
     def covers_addresses_of(self, other: "PortRangeMapping") -> bool:
@@ -161,8 +166,9 @@ def parse(option: str, text: str) -> PortRangeMapping:
     if len(ports) != len(targets):
         raise BadRequest(f"{what}: the two ranges differ in length", "map each port to a port of its own")
     where = _parse_subnet(what, match[1]) if match[1] else None
-    hosts = tuple(sorted({*match[7].split(",")})) if match[7] else ()
-    return PortRangeMapping(ports[0], targets[0], protocol, len(ports), where, hosts)
+    everywhere = match[7] == "*"
+    hosts = tuple(sorted({*match[7].split(",")})) if match[7] and not everywhere else ()
+    return PortRangeMapping(ports[0], targets[0], protocol, len(ports), where, hosts, everywhere)
 
 
 @functools.lru_cache(1024)

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from meshd.core.plan import portranges
+from meshd.core.plan import withheld
 from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.plan.publish import PortIndex, PublishedPortRange
 from meshd.model import HostId, NetworkId, Service
@@ -34,29 +34,34 @@ class PublishedPortClaim(NamedTuple):
 class ServiceIndex:
     """A lookup table of services, for planning the kernel state and finding published port conflicts."""
 
-    def __init__(self, host_name: str = "") -> None:
+    def __init__(self, host: HostId = b"", host_name: str = "") -> None:
+        self._host = host
         self._host_name = host_name
+        self.withheld = withheld.NOTHING
+        """This host's WITHHELD record. A change takes effect when a service is put again."""
         self.services: dict[bytes, Service] = {}
         self.networks: dict[NetworkId, bool] = {}
         """The networks that have services. The value is true if one of those services is published."""
         self.absent: set[PublishedPortClaim] = set()
         """The claims on LAN addresses, and on addresses that this host did not have when it last looked."""
         self._claims: PortIndex[PublishedPortClaim] = PortIndex()
+        self._claims_by_service: dict[bytes, list[PublishedPortClaim]] = {}
         self._counts: Counter[tuple[NetworkId, bool]] = Counter()
 
-    def claims(self, id_: bytes, service: Service | None) -> list[PublishedPortClaim]:
+    def claims(self, id_: bytes) -> list[PublishedPortClaim]:
         """Return the ports and port ranges that a service publishes on this host."""
-        published = dict.fromkeys(portranges.parse_skipping_unknown(service.published) if service else ())
-        return [PublishedPortClaim(id_, each) for each in published if each.has_host(self._host_name)]
+        return self._claims_by_service.get(id_, [])
 
     def put(self, id_: bytes, service: Service | None) -> None:
         """Add or update a service, or remove it if ``service`` is None."""
         before = self.services.pop(id_, None)
+        for claim in self._claims_by_service.pop(id_, ()):
+            self._claims.remove(claim, claim.ports.on_all_addresses())
         if service is not None:
             self.services[id_] = service
-        for claim in self.claims(id_, before):
-            self._claims.remove(claim, claim.ports.on_all_addresses())
-        for claim in self.claims(id_, service):
+            published = withheld.open_ports(self.withheld, self._host, self._host_name, service)
+            self._claims_by_service[id_] = [PublishedPortClaim(id_, each) for each in published]
+        for claim in self.claims(id_):
             self._claims.add(claim, claim.ports.on_all_addresses())
         for each, change in ((before, -1), (service, 1)):
             if each is not None:

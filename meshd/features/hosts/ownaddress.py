@@ -7,8 +7,9 @@ address.
 """
 
 import socket
+from collections import defaultdict
 from collections.abc import Iterable
-from ipaddress import ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_network
 
 import msgspec
 import structlog
@@ -18,7 +19,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, UNDERLAY_CHECK_S, Settings
 from meshd.core.plan.host.ownaddress import AddressCriteria, peer_on_other_subnet
-from meshd.core.state.internet import HOST_ADDRESSES_MAX, is_public
+from meshd.core.state.internet import HOST_ADDRESSES_MAX, is_on_internet, is_public, is_public_interface
 from meshd.core.state.networks.pools import cluster_ula_prefix, summarise_routes
 from meshd.core.state.store import Store
 from meshd.core.swim.members import State
@@ -136,6 +137,19 @@ def host_facts(cluster: Cluster, underlay: Underlay, *, is_new: bool = False) ->
     )
 
 
+def private_lan(settings: Settings, underlay: Underlay) -> IPv4Network | IPv6Network | None:
+    """Return the subnet in which this host gossips, or None if that is a VPN's or the host is public."""
+    by_nic = defaultdict[str, list[bytes]](list)
+    for each in underlay.held:
+        by_nic[each.nic].append(each.ip)
+    told = advertised_address(settings, Address(underlay.address, 0)).packed
+    exposed = [told, *(ip for ips in by_nic.values() if is_public_interface(ips) for ip in ips)]
+    if any(map(is_on_internet, exposed)) or not offload.address(underlay.nics):
+        return None
+    own = (each for each in underlay.held if each.ip == told)
+    return next((ip_network((each.ip, each.prefix), strict=False) for each in own), None)
+
+
 def bind_gossip_sockets(address: Address) -> tuple[socket.socket, socket.socket]:
     """Bind the UDP and the TCP socket for gossip, or neither. Raises ConfigError."""
     udp = bind(address, socket.SOCK_DGRAM)
@@ -220,6 +234,7 @@ class OwnAddressWatch:
             # Build this host's record in the kernel thread, because it may have to summarise thousands of
             # routes.
             facts = await in_kernel_thread(host_facts, cluster, underlay)
+            cluster.private_lan = await in_kernel_thread(private_lan, cluster.settings, underlay)
             await self._own_record.publish(facts)
             cluster.gossip.set_underlay_mtu(underlay.mtu)
             self._offload.devices, cluster.forwarding = await in_kernel_thread(

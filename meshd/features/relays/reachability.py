@@ -84,7 +84,7 @@ class PeerPathAlarms:
         # A service's clients do not enter through another site's home.
         at_home = members_called_through_nat(cluster)
         for id_, service in self._served.services.items():
-            has_port = not self._served.absent.issuperset(self._served.claims(id_, service))
+            has_port = not self._served.absent.issuperset(self._served.claims(id_))
             if (has_port and not at_home) or can_hold.intersection(service.lan_addresses):
                 yield service.network
 

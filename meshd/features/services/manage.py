@@ -25,6 +25,7 @@ from meshd.features.services.model.records import SettingsSource
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate, Settings
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.features.services.ports import hostports
+from meshd.features.services.ports.newcomer import withheld_warnings
 from meshd.model import ID_BYTES, Item, Kind, NetworkId, Service, text_first, text_ip
 from meshd.system.agent import unsafe_peers
 from meshd.system.agent.cluster import Cluster
@@ -76,6 +77,7 @@ async def create(
             check_member_versions(cluster, network, name, settings, None)
             warnings = await _check_ports_addresses_free(ctx, network, settings, (), phase)
             if await _allocate_and_write(ctx, network, name, settings, source, phase):
+                warnings += withheld_warnings(cluster, table[id_]) if id_ in table else []
                 return ServiceWriteResult(id_, True, warnings + await ctx.data_plane.settled())
         if spec.settings_of(table[id_]) != settings:
             raise Conflict(
@@ -147,12 +149,14 @@ async def _write_update(
     network = networks.get_live_network(cluster, service.network)
     spec.check_network_supports(networks.settings_from_record(network), settings)
     check_member_versions(cluster, network, service.name, settings, spec.settings_of(service))
-    had = portranges.parse_skipping_unknown(service.published)
+    had = portranges.parse_skipping_unknown(spec.settings_of(service).published)
     warnings = await _check_ports_addresses_free(ctx, network, settings, had, phase)
     if _live_service_record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
     updated = records.updated_record(item, settings, cluster.me, source, now_ms=cluster.clock.wall_ms())
     await cluster.writer.commit([*missing_isolations(ctx, item, updated, phase=phase), updated])
+    if settings.published != spec.settings_of(service).published:
+        warnings += withheld_warnings(cluster, records.body_of(updated))
     return warnings
 
 
@@ -387,7 +391,8 @@ def newly_published_ports(
     _check_named_hosts(ctx.cluster, wanted, had)
     added = [each for each in wanted if not any(old.covers(each) for old in had)]
     for other in ctx.service_table.values() if added else ():
-        for theirs, own in itertools.product(portranges.parse_skipping_unknown(other.published), added):
+        published = portranges.parse_skipping_unknown(spec.settings_of(other).published)
+        for theirs, own in itertools.product(published, added):
             if (shared := own.shared(theirs)) and theirs not in had:
                 name = f"{ctx.cluster.networks[other.network].name}/{other.name}"
                 how = "" if own.is_plain_single_port and theirs.is_plain_single_port else f" ({theirs})"
@@ -396,7 +401,7 @@ def newly_published_ports(
                     "choose another host port, or publish each service on an address of its own",
                     unchanged=True,
                 )
-    return added
+    return [each._replace(everywhere=False) for each in added]  # hosts are asked about them as stored
 
 
 def _check_named_hosts(
@@ -439,7 +444,7 @@ async def _allocate_and_write(
             return False
         service = Service(
             network.id, name, index, layout.ips(index), cluster.me, b"".join(grant.id for grant in grants),
-            cluster.clock.wall_ms(), **settings._asdict(), **source._asdict(),
+            cluster.clock.wall_ms(), **spec.record_fields(settings), **source._asdict(),
         )  # fmt: skip
         before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
         item = records.build_first_record(service, before, int.from_bytes(cluster.entropy(8), "big"))

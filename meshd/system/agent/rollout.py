@@ -190,7 +190,8 @@ def _wider_versions(tables: Tables, item: Item, now: Service) -> list[Service] |
         return None
 
     def offers(service: Service) -> set[str]:
-        return {*service.ports, *service.published, *service.lan_addresses, *service.https}
+        everywhere = (each + portranges.EVERYWHERE for each in service.everywhere)
+        return {*service.ports, *service.published, *everywhere, *service.lan_addresses, *service.https}
 
     earlier = [each.body for each in history if isinstance(each.body, Service) and not each.dead]
     return [each for each in earlier if offers(each) - offers(now) or each.selector != now.selector]

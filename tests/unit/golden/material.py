@@ -99,6 +99,7 @@ from meshd.model import (
     Unchecked,
     Version,
     WaitingGuest,
+    Withheld,
 )
 
 A, B, NET, END, SESSION = (bytes([n]) * 16 for n in (0xA0, 0xB0, 0xC0, 0xD0, 0xE0))
@@ -213,6 +214,10 @@ ITEMS: dict[str, Item] = {
     "service-lan": Item(
         Kind.SERVICE, b"\x9a" * 16, Version(7, 0, A), Service(NET, "door", 9, (V4,), A, published=("80:80/tcp",), lan_addresses=("192.0.2.50", "2001:db8::50"))
     ),
+    "service-everywhere": Item(
+        Kind.SERVICE, b"\x9b" * 16, Version(7, 0, A), Service(NET, "front", 9, (V4,), A, published=("80:80/tcp",), everywhere=("80:80/tcp",))
+    ),
+    "withheld": Item(Kind.WITHHELD, A, Version(0, 1, A), Withheld(b"marks1marks2")),
     "lan-claims": Item(
         Kind.LAN_CLAIMS, A, Version(0, 9, A), LanClaims((LanClaim(V4, b"holder", 2, True, False, True, False, 7, B), LanClaim(V6, answer=b"answer", unanswered=True, trouble="why")))
     ),

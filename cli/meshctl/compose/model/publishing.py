@@ -25,7 +25,7 @@ class Entry(NamedTuple):
     address: str  # "" for all addresses
     mapping: str  # such as "8080:80/tcp"
     port: str  # such as "8080/tcp"
-    hosts: frozenset[str]  # empty for all hosts
+    hosts: frozenset[str]  # names, or ALL_HOSTS; empty if the value is silent
 
     @classmethod
     def parse(cls, text: str) -> "Entry | None":
@@ -35,8 +35,13 @@ class Entry(NamedTuple):
         hosts = frozenset(found[5].split(",") if found[5] else ())
         return cls(found[1] or "", found[2], f"{found[3]}/{(found[4] or 'tcp').lower()}", hosts)
 
+    @property
+    def named(self) -> frozenset[str]:
+        """The hosts to which the port is limited; empty if it is not."""
+        return self.hosts - {ALL_HOSTS}
+
     def needs_hosts(self, words: list[str]) -> bool:
-        """Return whether the port is open on all hosts, and not on a LAN address, which any host may hold."""
+        """Return whether the port names no hosts, and is not on a LAN address, which any host may hold."""
         return not self.hosts and f"lan-address={self.address.strip('[]')}" not in words
 
     def __str__(self) -> str:
@@ -46,7 +51,7 @@ class Entry(NamedTuple):
 
 def named_hosts(label: str) -> set[str]:
     """Return the hosts that a label's ports name."""
-    return {host for names in re.findall(r"publish=\S+@(\S+)", label) for host in names.split(",")}
+    return {host for names in re.findall(r"publish=\S+@([^\s*]+)", label) for host in names.split(",")}
 
 
 @dataclass(frozen=True)
@@ -84,11 +89,11 @@ class Publisher:
 
     def _hosts(self, entry: Entry, chosen: set[str], now: list[Entry]) -> frozenset[str]:
         if chosen:
-            return frozenset() if ALL_HOSTS in chosen else self.hosts | (chosen - {NO_OTHERS})
+            return frozenset({ALL_HOSTS}) if ALL_HOSTS in chosen else self.hosts | (chosen - {NO_OTHERS})
         port = f"port {entry.port} of {self.service}"
-        if self.is_rollback and any(not each.hosts for each in now):
+        if self.is_rollback and (unlimited := [each for each in now if not each.named]):
             warn(f"{port} stays open on all hosts; the revision has no {KEY}")
-            return frozenset()
+            return unlimited[0].hosts
         if not (closing := {*self._entry_hosts(now)}):
             return self.hosts
         if self.is_rollback:
@@ -108,7 +113,7 @@ class Publisher:
                 self.survey.containers(host, self.service) or self.service in answer["last_services"]
             )
             # Without --all, a host that the port names may have just removed its replica.
-            is_open = any(not each.hosts or (self.all_hosts and host in each.hosts) for each in now)
+            is_open = any(not each.named or (self.all_hosts and host in each.hosts) for each in now)
             if is_open and not has_replica and host not in self.hosts:
                 yield host
 
@@ -132,7 +137,7 @@ class Publisher:
         # Without a host's answer, the default is accepted only if it opens nothing new.
         unknown = [host for host, each in said.items() if each is None]
         is_new = not all(
-            any(each.address in known and host in (each.hosts or self.hosts) for each in now)
+            any(each.address in known and host in (each.named or self.hosts) for each in now)
             for host in unknown
         )
         if is_new:

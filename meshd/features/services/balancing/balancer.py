@@ -19,7 +19,7 @@ from meshd.features.services.balancing import elements, flows, internalroutes, p
 from meshd.features.services.balancing.publishing import PublishedPorts
 from meshd.features.services.balancing.returnpath import ReturnPaths
 from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
-from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service
+from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service, Withheld
 
 
 class Balancer:
@@ -69,8 +69,6 @@ class Balancer:
         service = self._table.get(id_)
         if before is not service:
             self._replace(id_, before, service)
-            for rival in self.publishing.replace(id_, before, service):
-                self._update_published_ports(rival, self._backends(rival))
         backends = self._backends(id_)
         if service is None:
             self.rules.put(id_, {})
@@ -157,12 +155,26 @@ class Balancer:
             self.rules.put("hosts", in_rules)
             self.published.put("hosts", in_published)
 
+    def withhold(self, record: Withheld) -> None:
+        """Recompute the published ports after a change to this host's WITHHELD record."""
+        self._served.withheld = record
+        for id_, service in [*self._served.services.items()]:
+            if service.published:
+                self._replace_claims(id_, service)
+                self._update_published_ports(id_, self._backends(id_))
+
+    def _replace_claims(self, id_: ServiceId, service: Service | None) -> None:
+        before = self._served.claims(id_)
+        self._served.put(id_, service)
+        for rival in self.publishing.replace(id_, before):
+            self._update_published_ports(rival, self._backends(rival))
+
     def _replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> None:
         known = service or before
         if known is None:
             return
         was_served = known.network in self._served.networks
-        self._served.put(id_, service)
+        self._replace_claims(id_, service)
         if was_served != (known.network in self._served.networks):
             for local in self._endpoints.at(known.network, self._me):
                 self._put_local_endpoint(local, self._endpoints[local])

@@ -21,6 +21,7 @@ from meshd.features.services.balancing.balancer import Balancer
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.features.services.ports import hostports
+from meshd.model import Withheld
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reports import AuxiliaryObjectsRepaired
 from meshd.system.kernel.firewall.nfttool import UnusableNftError
@@ -73,6 +74,12 @@ class DataPlane:
         if lan_ips != self.balancer.publishing.lan_ips:
             self.balancer.publishing.translate(lan_ips)
             self._review_all_flows()
+
+    def withhold(self, record: Withheld) -> None:
+        """Keep the services in this host's WITHHELD record closed, and open the others."""
+        self.balancer.withhold(record)
+        self._ports_due |= bool(self.balancer.publishing.closed)
+        self._chores.set()
 
     def _refresh_service(self, id_: ServiceId) -> None:
         served = self._served

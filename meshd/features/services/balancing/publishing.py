@@ -46,17 +46,17 @@ class PublishedPorts:
         )
         """Called with a service's open host ports whenever they may have changed."""
 
-    def replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> set[ServiceId]:
-        """Handle a changed record, which ``served`` already has. Return the other affected services."""
-        old = {claim: self.closed.pop(claim) for claim in self._served.claims(id_, before)}
-        for claim in self._served.claims(id_, service):
+    def replace(self, id_: ServiceId, before: Iterable[PublishedPortClaim]) -> set[ServiceId]:
+        """Handle changed claims, which ``served`` already has. Return the other affected services."""
+        old = {claim: self.closed.pop(claim) for claim in before}
+        for claim in self._served.claims(id_):
             if claim in old:
                 self.closed[claim] = old[claim]
             else:
                 self.closed[claim] = _ports_to_check(claim.ports, old) if self.checks_first else None
         rivals = (
             rival
-            for claim in (*old, *self._served.claims(id_, service))
+            for claim in (*old, *self._served.claims(id_))
             for rival in self._served.conflicting_claims(claim)
         )
         return self._recompute_open_ports({id_, *(rival.service for rival in rivals)}) - {id_}
@@ -132,7 +132,7 @@ class PublishedPorts:
         return ids
 
     def _forwarded_port_ranges(self, id_: ServiceId, service: Service) -> Iterable[PortRangeMapping]:
-        for claim in self._served.claims(id_, service):
+        for claim in self._served.claims(id_):
             lost = {
                 port
                 for each in self.older_conflicting_claims(claim)

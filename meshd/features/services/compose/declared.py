@@ -233,7 +233,7 @@ class DeclaredServices:
         for id_, other in [*self._table.items()] if project and (ports or settings.https) else ():
             if other.owner.partition("/")[0] != project or id_ not in self._table:
                 continue
-            theirs = portranges.parse_skipping_unknown(other.published)
+            theirs = portranges.parse_skipping_unknown(spec.settings_of(other).published)
             kept = tuple(str(each) for each in theirs if not any(map(each.shared, ports)))
             names = tuple(each for each in other.https if each not in settings.https)
             if (len(kept) < len(theirs) or names != other.https) and not (
@@ -268,5 +268,9 @@ def _common_ports(published: tuple[str, ...], others: tuple[str, ...]) -> Iterat
     """Yield the ports that both lists have. If only their hosts differ, the common hosts keep the port."""
     yield from (each for each in published if each in others)
     for own, other in itertools.product(*map(portranges.parse_skipping_unknown, (published, others))):
-        if own != other and own._replace(hosts=other.hosts) == other and (both := own.common(other)):
+        if (
+            own != other
+            and own._replace(hosts=other.hosts, everywhere=other.everywhere) == other
+            and (both := own.common(other))
+        ):
             yield str(both)

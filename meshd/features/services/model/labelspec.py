@@ -13,7 +13,7 @@ from meshd.model import Service
 
 LABEL = "meshd.service"
 FORM = (
-    "[NAME] PORT[:BACKEND_PORT]... [publish=[ADDRESS:]HOST_PORT:PORT[@HOST,...]] [https=HOST_NAME] "
+    "[NAME] PORT[:BACKEND_PORT]... [publish=[ADDRESS:]HOST_PORT:PORT[@HOST,...|@*]] [https=HOST_NAME] "
     "[check=CHECK] [check-host|timeout|interval|failures|successes=VALUE] [affinity] [spread] "
     "[lan-address=ADDRESS] [network=NETWORK]"
 )
@@ -21,7 +21,7 @@ REPEATABLE = ("publish", "https", "lan-address")
 UNUSABLE = "?"  # the ``Endpoint.declares`` of a container whose label is invalid or not yet applied
 
 _PORT = re.compile(r"[0-9]+(-[0-9]+)?([:/].*)?")
-_PORT_WITH_HOSTS = re.compile(r"( publish=[^ @]+)@([^ ]+)")
+_PORT_WITH_HOSTS = re.compile(r"( publish=[^ @]+)(?:@([^ ]+))?")
 _NAME_OR_RANGE = re.compile(r"([0-9]{1,63})-([0-9]{1,63})")
 _PROTOCOLS = ("tcp", "udp", "sctp")
 _KEYWORDS = (*_PROTOCOLS, "port", "ports", "expose", "publish", "spread")
@@ -141,10 +141,17 @@ def with_merged_hosts(labels: Collection[str]) -> dict[str, str]:
     hosts = defaultdict[str, set[str]](set)
     for label in labels:
         for port, names in _PORT_WITH_HOSTS.findall(label):
-            hosts[port].update(names.split(","))
+            hosts[port].update(filter(None, names.split(",")))
+
+    def with_all_hosts(found: re.Match[str]) -> str:
+        port, names = found.groups()
+        if "*" in hosts[port] and names in (None, "*"):
+            return f"{port}@*"
+        return f"{port}@{','.join(sorted(hosts[port] - {'*'}))}" if names else port
+
     merged = {}
     for label in labels:
-        text = _PORT_WITH_HOSTS.sub(lambda found: f"{found[1]}@{','.join(sorted(hosts[found[1]]))}", label)
+        text = _PORT_WITH_HOSTS.sub(with_all_hosts, label)
         merged[label] = label if text == label else format_label(*parse(text, "")[:2])
     return merged
 
@@ -167,7 +174,7 @@ def update_command_flags(service: Service, wanted: Settings) -> list[str]:
     flags = []
     for option, declared, has in (
         ("port", wanted.ports, service.ports),
-        ("publish", sorted(wanted.published), sorted(service.published)),
+        ("publish", sorted(wanted.published), sorted(spec.settings_of(service).published)),
         ("https", wanted.https, service.https),
         ("lan-address", wanted.lan_addresses, service.lan_addresses),
     ):

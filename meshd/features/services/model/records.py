@@ -17,7 +17,7 @@ import msgspec
 from meshd.core.state import edits
 from meshd.core.state.addresses.grants import GrantBook, grant_to_record
 from meshd.core.state.addresses.singles import SERVICES
-from meshd.features.services.model.spec import Settings
+from meshd.features.services.model.spec import Settings, record_fields
 from meshd.features.services.model.table import service_id
 from meshd.model import Grant, HostId, Item, Kind, Service
 
@@ -68,7 +68,7 @@ def updated_record(
 ) -> Item:
     """Build the next version of a service's record. Its source stays the same unless one is given."""
     source = source or settings_source_of(body_of(item))
-    body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict())
+    body = msgspec.structs.replace(body_of(item), **record_fields(settings), **source._asdict())
     return edits.with_version_history(
         item, Item(item.kind, item.id, edits.edit_version(item, me, now_ms), body)
     )
@@ -109,7 +109,7 @@ def moved_record(item: Item, address: ServiceAddress, me: HostId, now_ms: int) -
 def service_tombstone(item: Item, me: HostId) -> Item:
     """Build a service's tombstone, which keeps only the fields that identify the service and its address."""
     empty = Settings((), (), (), "", affinity=False)
-    body = msgspec.structs.replace(body_of(item), **empty._asdict(), **SettingsSource()._asdict())
+    body = msgspec.structs.replace(body_of(item), **record_fields(empty), **SettingsSource()._asdict())
     return edits.with_version_history(
         item, Item(item.kind, item.id, edits.service_removal_version(item, me), body, dead=True)
     )

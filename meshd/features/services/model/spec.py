@@ -4,7 +4,7 @@ import functools
 import itertools
 import re
 from collections.abc import Iterable
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -41,7 +41,9 @@ class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # The KEY=VALUE labels that backends must have. If there are none, the backends are the endpoints that
     # have the service's name as their name or alias.
     selector: tuple[Text, ...] = ()
-    published: tuple[Text, ...] = ()  # [ADDRESS:]HOST_PORT[:PORT][/udp][@HOST,...]; ADDRESS may be a subnet
+    published: tuple[
+        Text, ...
+    ] = ()  # [ADDRESS:]HOST_PORT[:PORT][/udp][@HOST,...|@*]; ADDRESS may be a subnet
     # "tcp[:PORT]" or "http[s][:PORT]:/PATH" and any settings, as in "http:/up timeout=5s"; "" for none.
     check: Text = ""
     affinity: bool = False
@@ -65,7 +67,7 @@ class ServiceUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Settings(NamedTuple):
-    """The settings of a service that an update can change, in the form that its record stores."""
+    """The settings of a service that an update can change, in their normal form."""
 
     ports: tuple[str, ...]
     selector: tuple[str, ...]
@@ -146,7 +148,16 @@ def is_host_name(text: str) -> bool:
 
 def settings_of(service: Service) -> Settings:
     """Return a service's current settings."""
-    return Settings(*(getattr(service, name) for name in Settings._fields))
+    stored = Settings(*(getattr(service, name) for name in Settings._fields))
+    published = (each + portranges.EVERYWHERE * (each in service.everywhere) for each in service.published)
+    return stored._replace(published=tuple(published)) if service.everywhere else stored
+
+
+def record_fields(settings: Settings) -> dict[str, Any]:
+    """Return the fields of ``Service`` that store these settings. This is the inverse of ``settings_of``."""
+    published = tuple(each.removesuffix(portranges.EVERYWHERE) for each in settings.published)
+    everywhere = tuple(each for each in published if each not in settings.published)
+    return settings._asdict() | {"published": published, "everywhere": everywhere}
 
 
 def check_network_supports(network: Network, settings: Settings) -> None:

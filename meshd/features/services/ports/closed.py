@@ -12,7 +12,7 @@ from ipaddress import ip_address, ip_network
 import msgspec
 import trio
 
-from meshd.core.plan import portranges, publish
+from meshd.core.plan import publish
 from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS
 from meshd.core.plan.host import openport
 from meshd.core.plan.host.remedies import format_port_range
@@ -20,6 +20,7 @@ from meshd.core.state.compose import identity_from_labels
 from meshd.core.state.families import ip_version_of
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import ServiceTable
+from meshd.features.services.ports.newcomer import ports_open_on
 from meshd.model import HostId, text_id, text_ip
 from meshd.system.agent import queries
 from meshd.system.agent.cluster import Cluster
@@ -114,10 +115,11 @@ def _publications(
             owner = f"service {cluster.networks[service.network].name}/{service.name}"
             versions = tuple({*map(ip_version_of, service.ips)})
             serving = hosts if service.grant else hosts & {cluster.me}  # a bridge network is this host's own
-            for mapping in portranges.parse_skipping_unknown(service.published):
-                ports = (mapping.protocol, mapping.port, mapping.size)
-                found = Publication(owner, *ports, versions, str(mapping.where or ""), service.lan_addresses)
-                yield from ((host, found) for host in serving if mapping.has_host(cluster.bare_name(host)))
+            for host in serving:
+                for mapping in ports_open_on(cluster, host, service):
+                    ports = (mapping.protocol, mapping.port, mapping.size)
+                    within = str(mapping.where or "")
+                    yield host, Publication(owner, *ports, versions, within, service.lan_addresses)
 
 
 async def find_local(cluster: Cluster, wanted: Sequence[Publication]) -> list[ClosedPort]:

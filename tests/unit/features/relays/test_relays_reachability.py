@@ -105,7 +105,7 @@ def test_a_forgotten_host_is_not_reported_as_one_without_a_path(home):
 def publish(home, network, ports, **more):
     service = Service(network.id, "media", 9, (), home.server.me, published=(ports,), **more)
     home.served.put(b"media", service)
-    return ServiceIndex().claims(b"media", service)
+    return home.served.claims(b"media")
 
 
 @pytest.mark.parametrize("part", ["none", "has the address", "can hold the LAN address"])
