@@ -1,7 +1,7 @@
 """The hooks by which a feature takes part in a running daemon. meshd/assembly.py builds the features."""
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
@@ -14,7 +14,7 @@ from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.view import View
 from meshd.core.state.store import Change
-from meshd.model import Address, HostId, Network, NetworkId
+from meshd.model import Address, HostId, Item, Network, NetworkId
 from meshd.system.agent.query import Handler
 
 K = TypeVar("K")
@@ -113,6 +113,8 @@ class Hooks:
     """Functions that run before a host that knows no member syncs with a peer. False prevents the sync."""
     host_endpoint_alarms: Sequence[AlarmPredictor] = ()
     """Functions that predict the problems that this host's own endpoint causes on such an overlay."""
+    judging_hosts: Sequence[Callable[[NetworkId, Sequence[Item]], Set[HostId]]] = ()
+    """Functions that name the hosts that enforce some isolations or removed rules of a network."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
     queries: Sequence[Handler] = ()
@@ -145,6 +147,7 @@ class HookRegistry:
         self.blocks_deletions: list[Callable[[], bool]] = []
         self.allows_first_sync: list[Callable[[HostId, Address], Awaitable[bool]]] = []
         self._host_endpoint_alarms: list[AlarmPredictor] = []
+        self.judging_hosts: list[Callable[[NetworkId, Sequence[Item]], Set[HostId]]] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
         self.queries: dict[str, Handler] = {}
 
@@ -168,6 +171,7 @@ class HookRegistry:
         self.blocks_deletions += hooks.blocks_deletions
         self.allows_first_sync += hooks.allows_first_sync
         self._host_endpoint_alarms += hooks.host_endpoint_alarms
+        self.judging_hosts += hooks.judging_hosts
         self.checks += hooks.checks
         self.queries |= {each.query.name: each for each in hooks.queries}
 
