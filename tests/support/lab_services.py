@@ -52,6 +52,11 @@ class Site:
         endpoint = self._attach(host, network, "--label", label, *flags)
         self._stack.enter_context(closing(Server(endpoint.ns, endpoint.name)))
         self._listening.add(endpoint.name)
+        wait_for(
+            "its host to see it listen",
+            SPREAD_S,
+            lambda: not any(map(self._awaits_listener, host.get("services"))),
+        )
         return endpoint
 
     def create(self, network, name="web", *, host=None, **settings):
