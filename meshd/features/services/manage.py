@@ -12,6 +12,7 @@ from meshd.core.plan import portranges
 from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.capabilities import describe_member
+from meshd.core.state.networks.docker import LABEL as DOCKER_LABEL
 from meshd.core.state.networks.request import ID
 from meshd.core.state.networks.retired import serving_ips
 from meshd.core.state.store import Change
@@ -193,7 +194,9 @@ async def move(ctx: ServiceContext, name: str) -> ServiceWriteResult:
                 unchanged=True,
             )
         else:
-            async with _reserved_address(ctx, network) as (index, grants):
+            # Docker's own IPAM counts up from the subnet's start, and knows nothing of services.
+            highest = DOCKER_LABEL in networks.settings_from_record(network).labels
+            async with _reserved_address(ctx, network, highest=highest) as (index, grants):
                 grant = b"".join(each.id for each in grants)
                 address = records.ServiceAddress(index, layout.ips(index), cluster.me, grant)
                 await _write_move(cluster, before, address, grants)
@@ -455,7 +458,9 @@ async def _allocate_and_write(
 
 
 @asynccontextmanager
-async def _reserved_address(ctx: ServiceContext, network: Item) -> AsyncIterator[tuple[int, list[Item]]]:
+async def _reserved_address(
+    ctx: ServiceContext, network: Item, *, highest: bool = False
+) -> AsyncIterator[tuple[int, list[Item]]]:
     """Reserve an address for a service. Yield its index, and the grants to commit with the service."""
     cluster = ctx.cluster
     layout = AddressLayout.of(network)
@@ -466,7 +471,9 @@ async def _reserved_address(ctx: ServiceContext, network: Item) -> AsyncIterator
         await peer_waits.check_state_current(cluster)
     try:
         index = await ctx.address_ctx.grant_requests.with_retries(
-            lambda: obtain.reserve_index(to, _highest_free_index(cluster, layout, network) if local else None)
+            lambda: obtain.reserve_index(
+                to, _highest_free_index(cluster, layout, network) if local or highest else None
+            )
         )
         networks.get_live_network(cluster, network.id)
         if local:
@@ -484,13 +491,13 @@ def _lost_create_race(tables: Tables, item: Item) -> bool:
 
 
 def _highest_free_index(cluster: Cluster, layout: AddressLayout, network: Item) -> int | None:
-    """Return the index of a bridge network's highest free address, for a new service.
+    """Return the index of a network's highest free address, for a service.
 
     Endpoints get the lowest addresses first, so theirs do not depend on the services.
     """
     use = cluster.usage.of(network.id)
     now = cluster.clock.now()
-    for part in layout.spaces:
+    for part in layout.active_spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
             free = index not in use.holders and not use.is_cooling_down(index, now)
             if free and part.why_reserved(index) is None and not part.ends_in_zero(index):

@@ -61,7 +61,7 @@ async def serve(site, network):
     await site.ok("POST", "services", {"network": network.hex(), "name": "api", "ports": ["80"]})
 
 
-@pytest.mark.parametrize("restrict", [isolate, encrypt])
+@pytest.mark.parametrize("restrict", [isolate, encrypt, serve])
 @pytest.mark.parametrize("ipam", [None, {}])
 @pytest.mark.parametrize("host", [0, 1])
 async def test_restricted_network_is_found_again_with_any_subnet(site, restrict, ipam, host):
@@ -81,6 +81,7 @@ async def test_network_without_restrictions_is_removed(site):
 async def test_projects_that_swap_subnets_keep_their_own_networks(site, options):
     engine, blog = site.engines[0], Project("blog_default", **options)
     await isolate(site, site.network)
+    await serve(site, site.network)
     await site.shop.down()
     other = await blog.up(engine, FIRST)
     assert other in site.cluster.networks.keys() - {site.network}
