@@ -77,7 +77,8 @@ class Machine:
         request = {"host": host, "number": draft["number"], "roll": draft["roll"]}
         request["signature"] = OPERATOR.sign(bytes.fromhex(draft["text"])).hex()
         request["roll_signature"] = OPERATOR.sign(bytes.fromhex(draft["roll_text"])).hex()
-        await self.ask("POST", "expel", request)
+        absent = self.cluster.remaining() - {self.cluster.me}  # histories expel hosts amid partitions
+        await self.ask("POST", "expel", request, offline=" ".join(each.hex() for each in sorted(absent)))
 
     async def attach(self, name, ip=None, **labels):
         netns = {"cookie": next(self.cookies), "boot_id": self.daemon.cluster.boot_id}

@@ -206,8 +206,8 @@ def move(invocation: Invocation, name: str) -> None:
 def rm(ctx: click.Context, names: tuple[str, ...], offline: str | None) -> None:
     """Remove services. Their backends keep running.
 
-    It is not an error if a service does not exist. A service that a running container declares in its label
-    is created again within seconds.
+    It is not an error if a service does not exist. A service cannot be removed while a running container
+    on any host declares it in its label.
 
     If a host that publishes the service or has endpoints on its network does not confirm, the command fails.
     """

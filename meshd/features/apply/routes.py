@@ -124,6 +124,7 @@ async def _plan_changes(run: ManifestRunState, top: TomlTable) -> None:
         what = f"{top.source.name}: the file is empty, so --prune would remove everything"
         raise Conflict(what, f"to do that, write: version = {FORMAT}", unchanged=True)
     run.ownership.load()
+    run.rollout.settled = run.ownership.confirmed_digests()
     for section in run.sections:
         await section.fetch()
     for section in run.sections:
@@ -166,7 +167,9 @@ async def _execute_changes(run: ManifestRunState) -> None:
             await step()
         for section in run.sections:
             await section.confirm()
-        if run.rollout.is_complete():  # otherwise the next run must ask about the removals again
+        if not run.rollout.unconfirmed():
+            await run.rollout.commit(run.ownership.records_of_confirmation(run.rollout.digests))
+        if not run.rollout.lagging():  # otherwise the next run must ask about the removals again
             await run.rollout.commit(run.ownership.records_after_changes())
     except MeshdError as error:
         error.what = f"{error.what}; the file may have been applied in part"

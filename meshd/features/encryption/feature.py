@@ -13,6 +13,7 @@ from meshd.features.networks.update import write_encrypted_record
 from meshd.model import Kind, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, RecordUpdate
+from meshd.system.agent.rollout import Rollout
 
 
 class EncryptionFeature(Feature):
@@ -30,9 +31,9 @@ class EncryptionFeature(Feature):
         """Raise Unavailable unless all hosts that use a network could encrypt it."""
         await self._rollout.get().check(network)
 
-    async def encrypt(self, network: NetworkId) -> list[str]:
-        """Encrypt a network, wait until no host sends clear text, and return warnings."""
-        return await self._rollout.get().encrypt(network)
+    async def encrypt(self, network: NetworkId, rollout: Rollout) -> None:
+        """Encrypt a network. ``rollout`` notes the hosts that do not use it, and have not confirmed."""
+        await self._rollout.get().encrypt(network, rollout)
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer the other hosts' queries, and repair records that have lost their encryption."""

@@ -1,6 +1,6 @@
 """Directs the hosts of a network through its encryption: test the tunnels, update the record, confirm.
 
-The record says that clear text is ENDING until all of the network's hosts have confirmed. So if a host fails
+The record says that clear text is ENDING until all hosts of the cluster have confirmed. So if a host fails
 in between, `status` reports that, and a repeated command waits for the confirmations again.
 """
 
@@ -25,6 +25,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.queries import query_hosts, query_live_hosts
 from meshd.system.agent.query import Query
+from meshd.system.agent.rollout import Rollout
 
 CONFIRM = Query("encryption-confirm", NetworkId, bool, timeout_s=20.0)
 
@@ -54,8 +55,8 @@ class EncryptionRollout:
             async with self._tested_tunnels(id_):
                 pass
 
-    async def encrypt(self, id_: NetworkId) -> list[str]:
-        """Encrypt a network, wait until no host sends clear text, and return warnings.
+    async def encrypt(self, id_: NetworkId, rollout: Rollout) -> None:
+        """Encrypt a network, and wait until its hosts send no clear text. ``rollout`` asks the other hosts.
 
         Raises NotFound, Conflict, Unavailable.
         """
@@ -64,10 +65,9 @@ class EncryptionRollout:
             async with self._tested_tunnels(id_):
                 async with cluster.locks.network_create_lock:
                     await update.write_encrypted_record(cluster, id_)
-                return await self._collect_confirmations(id_)
-        if self._network(id_).clear_text == encrypted.ENDING:
-            return await self._collect_confirmations(id_)
-        return []
+                await self._collect_confirmations(id_, rollout)
+        elif self._network(id_).clear_text == encrypted.ENDING:
+            await self._collect_confirmations(id_, rollout)
 
     def _network(self, id_: NetworkId) -> Network:
         return networks.settings_from_record(networks.get_live_network(self._cluster, id_))
@@ -140,8 +140,8 @@ class EncryptionRollout:
             raise Unavailable(what, obstacles[0].hint, unchanged=True)
 
     # --- after the change -----------------------------------------------------------------------------------
-    async def _collect_confirmations(self, id_: NetworkId) -> list[str]:
-        """Wait for all hosts, and record the result. Return warnings about those that are not users."""
+    async def _collect_confirmations(self, id_: NetworkId, rollout: Rollout) -> None:
+        """Wait for all hosts, and record the result."""
         cluster = self._cluster
         _, errors = await query_live_hosts(cluster, cluster.remaining(), CONFIRM, id_)
         network = self._network(id_)
@@ -153,13 +153,13 @@ class EncryptionRollout:
             )
             error.partial = True
             raise error
+        if errors:  # a host that lacks the record would start its first container in clear text
+            await rollout.confirm([networks.get_live_network(cluster, id_)])
+        if rollout.unconfirmed():
+            return
         async with cluster.locks.network_create_lock:
             item = networks.get_live_network(cluster, id_)
             await cluster.writer.commit([update.build_updated_record(cluster, item, clear_text="")])
-        if not errors:
-            return []
-        what = f"network {network.name} is not in use on {cluster.host_names(errors)}"
-        return [f"{what}, which could not confirm the encryption: {min(errors.values())}"]
 
     async def confirm_here(self, id_: NetworkId) -> bool:
         """Return once this host encrypts a network, and would after a restart. Raises MeshdError."""

@@ -123,11 +123,13 @@ async def _expel_host(
     cluster: Cluster, ring_file: KeyringFile, call: RequestContext, body: expel.ExpelRequest
 ) -> ExpelledShape:
     """Expel a host that is no longer trusted, and give the others a new key."""
+    offline = offline_hosts(cluster, call)
     before = cluster.members.keys() - cluster.gone()
     member, blocks = await expel.expel(cluster, ring_file, body)
     expulsion = cluster.store.get(Kind.FORGOTTEN, member.id)
-    rollout = await ringkeys.confirm_ring_key(cluster, set(), expulsion, leave_out=body.leave_out)
-    unconfirmed = sorted(map(cluster.host_name, rollout.unconfirmed()))
+    rollout = await ringkeys.confirm_ring_key(cluster, offline, expulsion, leave_out=body.leave_out)
+    rollout.finish(f"host {member.facts.name} is expelled")
+    unconfirmed = sorted(map(cluster.host_name, rollout.lagging()))
     staying = expel.staying(cluster, member.id)
     left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
@@ -200,7 +202,7 @@ ROUTES = (
     Route("GET", "/v1/members", _list_members, query=(GONE_TOO,)),
     Route("POST", "/v1/forget", _forget_host, "forget"),
     Route("GET", "/v1/expel/{host}", _draft_expulsion, query=(WITHOUT,)),
-    Route("POST", "/v1/expel", _expel_host, "expel"),
+    Route("POST", "/v1/expel", _expel_host, "expel", (OFFLINE,)),
     Route("GET", "/v1/operator", _get_operator),
     Route("POST", "/v1/operator", _trust_operator, "operator-trust"),
     Route("GET", "/v1/keys", _list_keys),

@@ -4,13 +4,15 @@ import msgspec
 
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest
+from meshd.errors import BadRequest
 from meshd.features.networks import defaults, networks, update, views
 from meshd.features.networks.ensure import ensure_network
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.views import NetworkDetail, NetworkShape
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.http.route import CreateResult, RequestContext, Route
+from meshd.system.agent.rollout import Rollout
+from meshd.system.http.route import OFFLINE, CreateResult, RequestContext, Route, offline_hosts
 
 
 class NetworkComparison(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -59,8 +61,12 @@ async def _update_network(
     body: update.NetworkUpdate,
 ) -> NetworkDetail:
     """Encrypt a network, add or retire subnets, or change its labels."""
+    rollout = Rollout(cluster, offline_hosts(cluster, call))
+    if rollout.offline and not body.encrypted:
+        raise BadRequest("--offline applies only to --encrypted", "omit it", unchanged=True)
     if body.encrypted is not None:
-        warnings = await update.update_encryption(cluster, encrypter, call.path_value, body)
+        await update.update_encryption(cluster, encrypter, rollout, call.path_value, body)
+        warnings = rollout.finish(f"network {call.path_value} is encrypted")
     else:
         warnings = await update.update_network(cluster, grant_requests, call.path_value, body)
     detail = views.network_detail_by_name(cluster, call.path_value)
@@ -72,5 +78,5 @@ ROUTES = (
     Route("POST", "/v1/networks", _create_network, "network-create"),
     Route("GET", "/v1/networks/{network}", _get_network),
     Route("POST", "/v1/networks/compare/{network}", _compare_network),
-    Route("PATCH", "/v1/networks/{network}", _update_network, "network-update"),
+    Route("PATCH", "/v1/networks/{network}", _update_network, "network-update", (OFFLINE,)),
 )

@@ -85,6 +85,7 @@ class ServiceSection(Section):
                 new = after.get(name)
                 path = f"{network}/{name}"
                 if new is None:
+                    self._declarations.check_removable(self._ctx.cluster, service_id(target.id, name))
                     self._run.report("remove", "service", path, group=network)
                 elif old != new:
                     detail = _describe_settings_change(old, new)

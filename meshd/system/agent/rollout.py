@@ -6,6 +6,7 @@ Stakeholders are derived from the stored records, so a repeated command finds th
 """
 
 import hashlib
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence, Set
 
 import msgspec
@@ -13,9 +14,21 @@ import trio
 
 from meshd import shell
 from meshd.core.plan import portranges
+from meshd.core.state.networks.encrypted import ENDING
 from meshd.core.state.store import HISTORY_DEPTH
 from meshd.errors import Unavailable, Unconfirmed
-from meshd.model import FIRST_LOCAL_KIND, HostId, Isolation, Item, Key, Kind, NetworkId, Rule, Service
+from meshd.model import (
+    FIRST_LOCAL_KIND,
+    HostId,
+    Isolation,
+    Item,
+    Key,
+    Kind,
+    Network,
+    NetworkId,
+    Rule,
+    Service,
+)
 from meshd.system.agent import queries
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -52,7 +65,10 @@ class Rollout:
     def __init__(self, cluster: Cluster, offline: Set[HostId] = frozenset()) -> None:
         self._cluster = cluster
         self.offline = offline
+        self.digests: dict[str, str] = {}  # of each group of restrictions that the hosts were asked about
+        self.settled: dict[str, str] = {}  # the ``digests`` of earlier commands that have succeeded
         self._stakeholders: set[HostId] = set()
+        self._awaited: set[HostId] = set()  # the stakeholders of the restrictions that are not settled
         self._silent: dict[HostId, str] = {}  # the hosts that gave no answer, and why
         self._errors: dict[HostId, str] = {}  # the hosts whose kernel has refused a change
 
@@ -64,7 +80,7 @@ class Rollout:
 
     async def confirm(self, items: Sequence[Item]) -> None:
         """Wait until all hosts enforce records that have been written, by this command or an earlier one."""
-        self._stakeholders |= _stakeholders(self._cluster, items)
+        self._add_stakeholders(items)
         await self._ask(enforcing_hosts(self._cluster), items)
 
     async def confirm_stored(self, kinds: Iterable[int], networks: Collection[NetworkId]) -> None:
@@ -72,8 +88,7 @@ class Rollout:
         cluster = self._cluster
         for kind in kinds:
             items = _stored_records(cluster, kind, networks)
-            hosts = _stakeholders(cluster, items)
-            self._stakeholders |= hosts
+            hosts = self._add_stakeholders(items)
             if len(items) > RECORDS_AT_ONCE:
                 # A host with the same digest has all the records, so one query about its kernel is enough.
                 own = _digest(items)
@@ -85,6 +100,22 @@ class Rollout:
                 await self._ask(current, items[:1])
                 hosts -= current
             await self._ask(hosts, items)
+
+    def _add_stakeholders(self, items: Iterable[Item]) -> set[HostId]:
+        """Note and return the stakeholders of ``items``."""
+        groups = defaultdict(list)
+        for item in items:
+            groups[_group_name(item)].append(item)
+        found = set()
+        for name, group in groups.items():
+            hosts = _stakeholders(self._cluster, group)
+            found |= hosts
+            if name:
+                self.digests[name] = _digest(group).hex()
+            if not name or self.digests[name] != self.settled.get(name):
+                self._awaited |= hosts
+        self._stakeholders |= found
+        return found
 
     async def _ask(self, hosts: Set[HostId], items: Sequence[Item]) -> None:
         shared = [item for item in items if item.kind < FIRST_LOCAL_KIND]
@@ -99,12 +130,13 @@ class Rollout:
                 self._errors |= {host: error for host, error in answers.items() if error}
 
     def unconfirmed(self) -> set[HostId]:
-        """Return the stakeholders that have not confirmed, except those that were declared to be off."""
-        return self._stakeholders & ((self._silent.keys() - self.offline) | self._errors.keys())
+        """Return the stakeholders that have not confirmed, except those whose silence is excused."""
+        silent = self._awaited & (self._silent.keys() - self.offline)
+        return silent | (self._stakeholders & self._errors.keys())
 
-    def is_complete(self) -> bool:
-        """Return whether all stakeholders have confirmed, including those that were declared to be off."""
-        return self._stakeholders.isdisjoint(self._silent.keys() | self._errors.keys())
+    def lagging(self) -> set[HostId]:
+        """Return the stakeholders that have not confirmed, including those whose silence is excused."""
+        return self._stakeholders & (self._silent.keys() | self._errors.keys())
 
     def warnings(self) -> list[str]:
         """Describe the hosts on which the changes may not be in force."""
@@ -146,37 +178,49 @@ class Rollout:
         return found
 
 
-def _stakeholders(tables: Tables, items: Iterable[Item]) -> set[HostId]:
+def _group_name(item: Item) -> str:
+    """Name the group with which a restriction is settled, or return "" if it never is."""
+    if item.kind in (Kind.ISOLATION, Kind.SERVICE) or (item.dead and item.kind in (Kind.RULE, Kind.RECORD)):
+        return f"{item.kind:d}/{getattr(item.body, 'network', item.id).hex()}"
+    return ""
+
+
+def _stakeholders(cluster: Cluster, items: Iterable[Item]) -> set[HostId]:
     """Return the hosts that may give more access than ``items`` allow, as long as they lack these records."""
-    everyone = enforcing_hosts(tables)
+    everyone = enforcing_hosts(cluster)
     hosts: set[HostId] = set()
     networks: set[NetworkId] = set()  # the hosts of their endpoints are stakeholders
+    judged: dict[NetworkId, list[Item]] = defaultdict(list)
     published: set[str] = set()
     for item in items:
         body = item.body
         if item.kind in (Kind.RING_KEY, Kind.FORGOTTEN):  # any host admits hosts and talks to them
             return everyone
+        if isinstance(body, Network) and body.clear_text == ENDING:  # any host can start a container there
+            return everyone
         if item.kind == Kind.RECORD and item.dead:
-            networks.update(tables.networks)
+            networks.update(cluster.networks)
         elif isinstance(body, Rule | Isolation):
             restricts = item.dead if isinstance(body, Rule) else not (item.dead or body.audit)
             if restricts:
-                networks.add(body.network)
+                judged[body.network].append(item)
         elif item.kind == Kind.LOCAL_SERVICE:
-            hosts.add(tables.me)
+            hosts.add(cluster.me)
         elif isinstance(body, Service):
-            wider = _wider_versions(tables, item, body)
+            wider = _wider_versions(cluster, item, body)
             if wider is None or any(each.lan_addresses for each in wider):
                 return everyone
             if wider:
                 networks.add(body.network)
             published.update(port for each in wider for port in each.published)
+    for network, entries in judged.items():
+        hosts.update(*(find(network, entries) for find in cluster.hooks.judging_hosts))
     for network in networks:
-        hosts.update(tables.endpoints.count_by_host(network))
+        hosts.update(cluster.endpoints.count_by_host(network))
     for port in portranges.parse_skipping_unknown(tuple(published)):
         if not port.hosts:
             return everyone
-        hosts.update(host for host in everyone if port.has_host(tables.bare_name(host)))
+        hosts.update(host for host in everyone if port.has_host(cluster.bare_name(host)))
     return hosts & everyone
 
 

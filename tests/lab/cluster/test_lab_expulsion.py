@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from meshctl.errors import Failed
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.keytools import MEET_S, alive, plug, primary, says, set_up_anew, together
@@ -57,7 +58,10 @@ def test_nothing_stands_that_an_expelled_host_did_through_a_member_that_missed_i
     plug(first, False)
     victim.kill()
     wait_failed(thief, "host1", "host4")
-    assert first.json("expel", "host2")["unconfirmed"] == ["host3", "host4"]
+    with pytest.raises(Failed, match=r"host2 is expelled, but access may remain: .* host3, host4"):
+        first.json("expel", "host2")
+    excused = first.json("expel", "host2", "--offline", "host3", "--offline", "host4")
+    assert excused["unconfirmed"] == ["host3", "host4"]
 
     for command in (
         "forget host1 --fenced", "forget host4 --fenced", "network rm green", "network create red",
@@ -123,13 +127,15 @@ def test_an_endpoint_in_a_withdrawn_subnet_is_reported_until_it_is_attached_agai
     together(*lab.hosts)
     plug(first, False)
     wait_failed(thief, "host1")
-    first.json("expel", "host2")
+    first.json("expel", "host2", "--offline", "host3", "--offline", "host4")
     thief.json("network", "update", "blue", "--add-subnet", "10.99.0.0/24", "--retire-subnet", "10.50.0.0/24")
     db = container(unaware, "blue", "db")
     assert db.endpoint["ips"][0].startswith("10.99.0.")
 
     plug(first, True)
     assert says(unaware, "db: the subnet was withdrawn").endswith("detach and attach it")
+    together(first, unaware, fourth)
+    assert fourth.json("expel", "host2")["unconfirmed"] == []
     unaware.json("detach", "blue", "--endpoint", "db")
     endpoint = unaware.json("attach", "blue", "--netns", f"/run/netns/{db.ns}", "--name", "db")
     wait_for("the alarm ends", MEET_S, lambda: "withdrawn" not in str(unaware.status()["health"]))
@@ -147,7 +153,7 @@ def test_hosts_get_back_in_after_the_key_and_the_operator_have_changed(lab: Lab)
     for host in (emptied, thief):
         run(host, trust.replace("KEY", replaced["key"]))
     wait_for("the warning ends", MEET_S, lambda: "operator keys" not in str(emptied.status()["health"]))
-    first.json("expel", "host4", "--leave-out")
+    first.json("expel", "host4", "--leave-out", "--offline", "host3")
     wait_for("an honest daemon ends", MEET_S, lambda: not thief.alive)
 
     emptied.stop()

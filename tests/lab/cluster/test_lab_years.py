@@ -87,7 +87,8 @@ class Machine:
             raise RefusedError(f"{self.name}: {error}; {error.hint}") from error
 
     async def expel(self, host):
-        self.host.json("expel", host)
+        failed = (each["id"] for each in self.host.get("members") if each["state"] == "failed")
+        self.host.json("expel", host, *(f"--offline={each}" for each in failed))
 
     async def attach(self, name, ip=None, app=""):
         ns = self.host.lab.container(wires.new_id())

@@ -206,7 +206,6 @@ def test_update_is_refused_until_every_host_is_ready(operator, stack):
         one.wait_alive(3)
         done = one.meshctl(*ENCRYPT)
         assert done.returncode == 0
-        assert "not in use on host3" in done.stderr
         assert not sends_clear_text(operator, web, db)
 
         stack.enter_context(wireguard.on_hosts(idle))

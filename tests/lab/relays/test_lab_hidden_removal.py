@@ -60,7 +60,7 @@ def test_an_expelled_host_is_cut_off_and_the_host_with_its_address_stays_althoug
     server, first, neighbour, far = site.hosts
     first.stop()
     wait_failed(server, first)
-    server.json("expel", "host4")
+    server.json("expel", "host4", "--offline", first.name)
     first.start()
     talk(*blue[:3])
     settled(server, first, neighbour)

@@ -147,9 +147,9 @@ def test_the_service_follows_the_compose_file(pair):
     assert here.host.json("apply", "--prune", "-f", str(file))["changes"] == []
 
     container = first("ps", "-q")
-    assert "will be created again" in here.host.meshctl("service", "rm", "web").stderr
+    assert "while containers declare it" in here.host.meshctl("service", "rm", "web").stderr
     assert first.up(PUBLIC)("ps", "-q") == container
-    until("the service is back", lambda: answers(here) == answers(there) == {"shop"})
+    until("the service stays", lambda: answers(here) == answers(there) == {"shop"})
 
     first.up("80")
     until("status shows the disagreement", lambda: warning(there, "recreate or remove the outdated"))

@@ -10,7 +10,7 @@ from meshctl.client import Client
 from meshctl.compose.model.placement import FILE, Placement, chooses_clear_text, format_names
 from meshctl.compose.model.project import Compose, Project, inspect
 from meshctl.compose.model.survey import Survey
-from meshctl.errors import Failed, NotFound
+from meshctl.errors import Failed, NotFound, Unconfirmed
 from meshctl.listing import Record
 from meshctl.matching import network_differences
 from meshctl.report import warn
@@ -46,10 +46,9 @@ class Network(NamedTuple):
     def encryption_update(self) -> bool | None:
         """Return True if the existing network must be encrypted, or False if it must accept clear text."""
         choice = self.request.get("options", {}).get("encrypted") if self.existing else None
-        clear_text = self.existing.get("clear_text")
-        if choice == "yes" and ("encrypted" not in self.existing["options"] or clear_text == "ending"):
+        if choice == "yes" and _lacks_encryption(self.existing):
             return True
-        return False if choice == "no" and clear_text == "default" else None
+        return False if choice == "no" and self.existing.get("clear_text") == "default" else None
 
     def is_subnet_still_taken(self) -> bool:
         """Return whether the network's subnet is free only after the outdated network is removed."""
@@ -99,7 +98,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
             existing = find_cluster_network(client, request["name"])
             if not existing or existing["driver"] == "bridge" or (present and not bound):
                 continue
-            if placement.encrypted and "encrypted" not in existing["options"]:
+            if placement.encrypted and _lacks_encryption(existing):
                 raise Failed(
                     f"the placement asks for encryption, which the external network {name} lacks",
                     f"run meshctl network update {existing['name']} --encrypted, or remove the setting",
@@ -235,9 +234,17 @@ def ensure(client: Client, network: Network) -> Record:
     """Create the cluster's network if it is missing, or update its encryption, and return it."""
     found: Record = network.existing or client.post("networks", body=network.request)[1]
     if (encrypted := network.encryption_update()) is not None:
-        found = client.for_all_hosts().patch("networks", found["name"], body={"encrypted": encrypted})
+        try:
+            found = client.for_all_hosts().patch("networks", found["name"], body={"encrypted": encrypted})
+        except Unconfirmed as error:  # its hint names --offline, which `compose up` lacks
+            hint = f"run meshctl network update {found['name']} --encrypted, and then deploy again"
+            raise Failed(error.what, hint) from None
     warn(*found.get("warnings", ()))
     return found
+
+
+def _lacks_encryption(network: Record) -> bool:
+    return "encrypted" not in network["options"] or network.get("clear_text") == "ending"
 
 
 def _fixed_addresses(project: Project, key: str) -> list[str]:

@@ -5,6 +5,7 @@ from collections import defaultdict
 from meshd.core.state import compose
 from meshd.core.state.readiness import Health
 from meshd.core.state.store import Change
+from meshd.errors import Conflict
 from meshd.features.services.model.table import (
     ServiceId,
     ServiceTable,
@@ -12,7 +13,8 @@ from meshd.features.services.model.table import (
     may_have_unrecorded_label,
     service_id,
 )
-from meshd.model import Endpoint, EndpointId, NetworkId
+from meshd.model import Endpoint, EndpointId, NetworkId, text_first
+from meshd.system.agent.tables import Tables
 
 
 def compose_service_of(endpoint: Endpoint) -> str:
@@ -70,6 +72,17 @@ class ServiceDeclarationIndex:
         """Return the endpoints of the running containers that declare a service, oldest first."""
         found = filter(is_running, self._declarers.get(id_, {}).values())
         return sorted(found, key=lambda each: (each.created_ms, each.host, each.name))
+
+    def check_removable(self, tables: Tables, id_: ServiceId) -> None:
+        """Raise Conflict if a container declares a service, because its host would create that again."""
+        if declarers := self.declaring_endpoints(id_):
+            where = text_first([f"{each.name} on {tables.host_name(each.host)}" for each in declarers])
+            raise Conflict(
+                f"service {declared_name(declarers[0])} stays while containers declare it: {where}",
+                "stop them, or delete their label meshd.service; to close only the published ports, use "
+                "meshctl service update --no-publish",
+                unchanged=True,
+            )
 
     def unread(self, id_: ServiceId) -> list[Endpoint]:
         """Return a service's running backends whose label an earlier version of meshd did not record."""

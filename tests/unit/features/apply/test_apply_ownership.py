@@ -77,7 +77,11 @@ async def test_a_host_that_has_missed_the_earlier_version_still_removes_its_obje
 
 @pytest.mark.parametrize(
     "deleted",
-    ["allow = {from='a', to='b'}", "service.a = {ports=80, publish=80}", "[dns]\na = '192.0.2.1'"],
+    [
+        "isolate = {}\nallow = {from='a', to='b'}",
+        "service.a = {ports=80, publish=80}",
+        "[dns]\na = '192.0.2.1'",
+    ],
 )
 async def test_a_removal_fails_on_every_run_until_the_host_has_confirmed_it(site, deleted):
     await site.apply(f"[network.blue]\n{deleted}")
@@ -88,7 +92,7 @@ async def test_a_removal_fails_on_every_run_until_the_host_has_confirmed_it(site
         assert sum(line.startswith("done: remove") for line in answer.get("lines", ())) == changes
     await site.apply("[network.red]", path=OTHER)
     site.world.heal()
-    assert (await site.apply("[network.blue]"))["warnings"] == []
+    assert "host2" not in str((await site.apply("[network.blue]"))["warnings"])
 
 
 async def test_an_object_that_is_added_again_by_hand_no_longer_belongs_to_the_file(site):
@@ -163,11 +167,11 @@ async def test_a_hosts_file_for_its_bridge_network_does_not_replace_another_host
         await applying.apply(site.world.hosts[1], bridge)
 
 
-async def test_a_host_that_was_declared_offline_is_asked_again_about_a_deleted_network(site):
-    await site.apply("[network.red]\n[network.blue]\nallow = {from='a', to='b'}")
+async def test_offline_host_causes_a_warning_until_it_confirms_a_deleted_network(site):
+    await site.apply("[network.red]\n[network.blue]\nisolate = {}\nallow = {from='a', to='b'}")
     site.world.cut_off = {site.world.hosts[1].me}
     await site.ok("POST", "apply?offline=host2", file("[network.red]"))
-    assert (await site.ask("POST", "/v1/apply", file("[network.red]")))[1]["code"] == "unconfirmed"
+    assert "host2" in (await site.ok("POST", "apply", file("[network.red]")))["warnings"][-1]
 
 
 @pytest.mark.parametrize("text", ["", "version = 1", "[network.red]"])

@@ -15,7 +15,7 @@ from meshd.core.plan import desired
 from meshd.core.state import edits
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.errors import Unavailable
+from meshd.errors import Unavailable, Unconfirmed
 from meshd.features.encryption.tunneltest import TunnelTester
 from meshd.features.endpoints.hostaccess import detach_lasting
 from meshd.features.endpoints.hostattach import HostAttachRequest, attach_host
@@ -28,8 +28,10 @@ from meshd.features.networks.update import NetworkUpdate, update_network
 from meshd.features.services.ports.blocked import BLOCKED
 from meshd.model import Kind
 from meshd.system.agent.hooks import Hooks
+from meshd.system.agent.rollout import Rollout
 from tests.support.applying import apply
 from tests.support.composehosts import MemoryClient
+from tests.support.policy_site import PolicySite
 from tests.support.publichosts import PUBLIC, move_to
 from tests.support.world import World, attach
 
@@ -55,8 +57,10 @@ async def world(monkeypatch):
     return made
 
 
-async def encrypt(world):
-    return await world.hosts[0].features.encryption.encrypt(world.blue)
+async def encrypt(world, offline=(), host=0):
+    rollout = Rollout(world.hosts[host], {each.me for each in offline})
+    await world.hosts[host].features.encryption.encrypt(world.blue, rollout)
+    return rollout.finish("it is encrypted")
 
 
 def encrypting(world):
@@ -95,9 +99,29 @@ async def test_only_the_networks_hosts_must_be_alive_and_have_wireguard(world):
     assert [host.tunnel() for host in world.hosts] == [None] * 3
     assert not any(encrypting(world))
     two.wireguard.kind = lambda name: "kernel"
-    (warning,) = await encrypt(world)
+    (warning,) = await encrypt(world, [three])
     assert "host3 is down" in warning
     assert encrypting(world) == [True, True, False]
+
+
+async def test_cut_off_host_without_containers_must_confirm_or_be_declared_off(world, tmp_path):
+    one, two, three = world.hosts
+    site = PolicySite(world=world)
+    world.cut_off = {three.me}
+    for _ in range(2):
+        status, answer = await site.ask("PATCH", "/v1/networks/blue", {"encrypted": True})
+        assert (status, answer["partial"], "--offline host3" in answer["hint"]) == (504, True, True)
+    assert encrypting(world) == [True, True, False]
+    with pytest.raises(Unconfirmed, match="host3"):
+        await apply(two, ENCRYPTED)
+    with pytest.raises(Failed, match="host3") as failed:
+        await compose_up(one, tmp_path, "encrypted = true")
+    assert "meshctl network update blue --encrypted" in failed.value.hint
+    refusal = await site.refused("PATCH", "networks/blue?offline=host3", {"labels": {"a": "b"}})
+    assert refusal["code"] == "bad-request"
+    assert "host3" in (await apply(two, ENCRYPTED, offline="host3")).warnings[0]
+    assert (await apply(one, ENCRYPTED)).changes == []
+    await compose_up(one, tmp_path, "encrypted = true")
 
 
 async def test_published_service_makes_every_host_a_user(world):
@@ -112,7 +136,7 @@ async def test_published_service_makes_every_host_a_user(world):
 async def test_concurrent_edit_loses_to_the_encryption_whatever_its_clock(world, clock_s):
     *_, three = world.hosts
     world.cut_off = {three.me}
-    await encrypt(world)
+    await encrypt(world, [three])
     world.time += clock_s
     await update_network(three, three.asks, "blue", NetworkUpdate(labels={"a": "b"}))
     world.heal()
@@ -135,7 +159,7 @@ async def test_plain_record_with_a_higher_version_is_ignored_and_repaired(world,
 async def test_network_that_was_encrypted_later_can_be_removed(world):
     one = world.hosts[0]
     red = await create_network(one, NetworkRequest("red"))
-    await one.features.encryption.encrypt(red.id)
+    await one.features.encryption.encrypt(red.id, Rollout(one))
     await remove_network(one, "red")
     assert not any(red.id in host.networks for host in world.hosts)
 
@@ -213,4 +237,4 @@ async def test_excluded_host_that_runs_the_update_is_tested_too(world):
     move_to(three, PUBLIC)
     three.wireguard.kind = lambda name: ""
     with pytest.raises(Unavailable, match="host3 has no WireGuard"):
-        await three.features.encryption.encrypt(world.blue)
+        await encrypt(world, host=2)

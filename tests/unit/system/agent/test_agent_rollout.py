@@ -8,6 +8,7 @@ from meshd.model import Kind, Rule
 from meshd.system.agent import rollout
 from meshd.system.agent.rollout import Rollout
 from tests.support.api_site import Site
+from tests.support.applying import apply
 from tests.support.policy_site import PolicySite, file
 
 SERVICE = {"network": "blue", "name": "sql", "ports": ["80"], "selector": ["app=db"]}
@@ -22,6 +23,7 @@ async def site():
 
 async def prepare(site, command):
     """Give the access that ``command`` takes away, and return the command's request."""
+    await site.isolate(select="db")
     (rule,) = (await site.allow("web", "db"))["entries"]
     await site.ok("POST", "services", SERVICE)
     await site.ok("POST", "dns", {"name": "printer", "address": "192.0.2.9"})
@@ -80,6 +82,32 @@ async def test_a_silent_host_without_a_stake_causes_only_a_warning(site, command
         status, answer = await site.ask(*request)
         assert status < 300
         assert "no confirmation from host2" in answer["warnings"][-1]
+
+
+@pytest.mark.parametrize(("published", "status"), [([], 200), (["8080:80"], 504)])
+async def test_host_without_isolated_endpoints_has_a_stake_only_in_published_ones(site, published, status):
+    await site.ok("POST", "services", {**SERVICE, "selector": ["app=web"], "published": published})
+    (rule,) = (await site.allow("db", "web"))["entries"]
+    site.world.down = {site.world.hosts[2].me}
+    isolated, _ = await site.ask("POST", "/v1/policy/isolations", {"network": "blue", "select": "web"})
+    removed, _ = await site.ask("DELETE", f"/v1/policy/entries/{rule['id']}")
+    assert (isolated == 504, removed) == (status == 504, status)
+
+
+@pytest.mark.parametrize("offline", ["", "host3"])
+async def test_apply_asks_again_only_about_restrictions_that_no_run_has_settled(site, offline):
+    one, two, three = site.world.hosts
+    closed = "[network.blue]\nisolate = {select='db'}\n"
+    await apply(one, closed + "allow = {from='web', to='db'}\nservice.a = {ports=80}\n[dns]\na = '192.0.2.1'")
+    site.world.down = {three.me} if offline else set()
+    await apply(one, closed, offline)
+    site.world.down = {three.me}
+    for host in (one, two):
+        assert "no confirmation from host3" in (await apply(host, closed)).warnings[-1]
+    await apply(one, closed + "allow = {from='cache', to='db'}")
+    assert_unconfirmed(await site.ask("POST", "/v1/policy/isolations", {"network": "blue"}), "host3")
+    with pytest.raises(Unconfirmed, match="host3"):
+        await apply(one, closed + "allow = {from='cache', to='db'}")
 
 
 async def test_a_change_that_only_gives_access_causes_only_a_warning(site):

@@ -11,6 +11,7 @@ from dns.message import from_wire, make_query
 from msgspec.structs import replace
 
 from meshd.core.state import compose
+from meshd.errors import Conflict
 from meshd.features.diagnose.trace import backends
 from meshd.features.dns import message
 from meshd.features.endpoints import amend
@@ -27,6 +28,7 @@ from meshd.runtimes.docker.containers.describe import EndpointMetadataWriter
 from meshd.runtimes.docker.helper.engine import ContainerFacts
 from meshd.system.kernel.host.lanaddresses import Survey
 from meshd.system.kernel.host.sockets import Listener
+from tests.support.api_site import Site as ApiSite
 from tests.support.applying import apply, export
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -378,6 +380,20 @@ async def test_a_removed_service_comes_back_only_while_a_container_declares_it(s
     assert site.service() is None
 
 
+async def test_rm_and_apply_refuse_to_remove_a_service_that_a_container_declares(site):
+    await apply(site.three, "[network.front.service.web]\nports = 81")
+    web = await site.up(site.one, PUBLIC)
+    api = ApiSite(world=site.world)
+    with pytest.raises(Conflict, match=r"declare it: shop-1 on host1; nothing was changed"):
+        await apply(site.three, "[network.front]")
+    assert (await api.ask("DELETE", "/v1/services/web"))[0] == 409
+    assert site.service() is not None
+    await site.down(web)
+    assert (await api.ask("DELETE", "/v1/services/web"))[0] == 200
+    await site.up(site.two, PUBLIC, settle=False)
+    assert (await api.ask("DELETE", "/v1/services/web"))[0] == 409
+
+
 async def test_prune_spares_a_service_while_a_container_on_any_host_declares_it(site):
     web = await site.up(site.one, PUBLIC)
     before = site.service()
@@ -511,11 +527,9 @@ async def test_a_port_stays_open_on_its_hosts_if_it_is_taken_on_a_new_one(site):
     assert "taken on host2" in site.alarm(host=site.two)
 
 
-@pytest.mark.parametrize("label_first", [True, False])
 @pytest.mark.parametrize("prune", [True, False])
-async def test_a_declared_service_that_is_deleted_from_a_file_returns_to_its_label(site, label_first, prune):
-    if label_first:
-        await site.up(site.one, PUBLIC)
+async def test_a_declared_service_that_is_deleted_from_a_file_returns_to_its_label(site, prune):
+    await site.up(site.one, PUBLIC)
     await apply(site.one, "[network.front.service.web]\nports = 80\npublish = '9090:80'")
     await site.up(site.two, PUBLIC)
     await apply(site.one, "[network.front]", prune=prune)
