@@ -98,6 +98,8 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     # False if the host joined with release 0.2.2314 or an earlier one. It may then depend on the plain
     # overlays of that time, even at a public address (state/networks/encrypted.py).
     avoids_clear_text: bool = False
+    # The host enforces Kubernetes NetworkPolicy, so a node that does not starts no pod.
+    enforces_pod_policy: bool = False
 
 
 class Forgotten(Extensible, frozen=True, array_like=True, gc=False):

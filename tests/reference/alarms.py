@@ -150,6 +150,7 @@ ALARMS = {
     },
     "Kubernetes": {
         "networkpolicy-faulty": "NetworkPolicy is not enforced as written on this node.",
+        "networkpolicy-missing": "Other nodes enforce NetworkPolicy but this one does not, so it starts no pods.",
         "networkpolicy-stale": "This node gets no updates from the API server, so new pods cannot start.",
     },
     "Virtual machines": {

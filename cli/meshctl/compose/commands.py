@@ -300,8 +300,9 @@ def down(ctx: click.Context, /, all_hosts: bool, **_: Any) -> None:
 
     Without --all, it removes only this host's part. All volumes are kept.
 
-    The last host also removes the project's networks and load-balanced services from the cluster. After that,
-    `docker compose up` runs the whole project on one host again.
+    The last host also removes the project's networks and load-balanced services from the cluster. A network
+    stays if it is encrypted or has a policy. After that, `docker compose up` runs the whole project on one
+    host again.
     """
     if all_hosts:
         with hosts.connect(ctx.obj.socket, Selection.of(ctx)) as group:

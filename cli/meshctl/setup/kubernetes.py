@@ -77,7 +77,7 @@ def teardown(invocation: Invocation) -> None:
     """Stop enforcing NetworkPolicies on this node.
 
     The token is deleted. This node's pods then accept and may open any connection that meshd's own policy
-    allows.
+    allows. Run this on every node: while another node enforces NetworkPolicies, this one starts no new pods.
     """
     state = invocation.client.delete(*SWITCH)
     hint = "enforcement is off; fix this error, then run the command again"

@@ -1,5 +1,7 @@
 """Publishes this host's own record (HostFacts), and republishes it if peers have a different version."""
 
+from collections.abc import Callable
+
 import msgspec
 
 from meshd.alarms import AlarmKind
@@ -26,6 +28,7 @@ class OwnRecordPublisher:
         self.facts: HostFacts | None = None
         # The time from which peers can be assumed to know this host's current operator key.
         self.operator_since = cluster.clock.now()
+        self.enforces_pod_policy: Callable[[], bool] = bool  # the Kubernetes feature replaces it
 
     async def publish(self, facts: HostFacts | None, draining: bool | None = None) -> None:
         """Publish this host's record if it has changed.
@@ -42,9 +45,14 @@ class OwnRecordPublisher:
         former = cluster.hosts.get(cluster.me)
         rest = former.rest if former is not None else ()
         avoids_clear_text = any(each and each.avoids_clear_text for each in (facts, self.facts, former))
+        # Enforcement resumes only after the first record of a run.
+        enforces = (
+            self.enforces_pod_policy() if cluster.ready else bool(former and former.enforces_pod_policy)
+        )
         self.facts = msgspec.structs.replace(
             facts, floor=floor, draining=draining, operator=cluster.operator,
             former_operators=cluster.former_operators, avoids_clear_text=avoids_clear_text, rest=rest,
+            enforces_pod_policy=enforces,
         )  # fmt: skip
         if held is not None and held.body == self.facts and held.version.writer == cluster.me:
             return

@@ -72,7 +72,8 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
             return records.recheck_response()
         message = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
         raise CniRefusal(CniErrorCode.CONFLICT, message, "choose another name")
-    network = networks.settings_from_record(networks.find_by_name_or_id(cluster, add_request.request.network))
+    record = networks.find_by_name_or_id(cluster, add_request.request.network)
+    network = networks.settings_from_record(record)
     _check_network_supports(network, add_request)
     checked = await check(add_request.request)
     warnings = [*add_request.warnings]
@@ -93,7 +94,7 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         ),
     )
     try:
-        async with pod.enforce_pod_policy(ctx.enforcer, network, checked, args) as admitted:
+        async with pod.enforce_pod_policy(ctx.enforcer, record.id, network, checked, args) as admitted:
             attached = await reclaim_and_retry(ctx.endpoint_ctx, lambda: attach(ctx.endpoint_ctx, admitted))
     except publish.PortsInUse as taken:
         if call.looks:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Mapping
 from meshd.core.state import pods
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.features.endpoints.request import CheckedRequest
-from meshd.model import Network
+from meshd.model import Network, NetworkId
 from meshd.runtimes.cni.config import CniErrorCode, CniRefusal
 from meshd.runtimes.cni.names import to_valid_name
 from meshd.runtimes.kubernetes import labels
@@ -15,7 +15,11 @@ from meshd.runtimes.kubernetes.enforcer import CniPodIdentity, PodEnforcer
 
 @contextlib.asynccontextmanager
 async def enforce_pod_policy(
-    enforcer: PodEnforcer, network: Network, wanted: CheckedRequest, args: Mapping[str, str]
+    enforcer: PodEnforcer,
+    network_id: NetworkId,
+    network: Network,
+    wanted: CheckedRequest,
+    args: Mapping[str, str],
 ) -> AsyncIterator[CheckedRequest]:
     """Yield the request for an attach, with the pod's UID and labels. ``args`` is CNI_ARGS.
 
@@ -24,21 +28,20 @@ async def enforce_pod_policy(
     pod = CniPodIdentity(*(args.get(f"K8S_POD_{field}", "") for field in ("NAMESPACE", "NAME", "UID")))
     if pod.namespace:
         enforcer.resume_if_set_up()
+    # Old runtimes pass no UID. Nor does podman 4, which repeats the container's name as the namespace.
+    is_pod = all(pod) or (pod.namespace not in ("", pod.name) and "K8S_POD_INFRA_CONTAINER_ID" in args)
+    is_primary = all(pod) and wanted.request.ifname == pods.PRIMARY_IFNAME
+    if is_primary or (is_pod and is_kubernetes(network)):
+        enforcer.check_may_skip_enforcement(network_id)
     if not is_kubernetes(network):
-        if all(pod) and wanted.request.ifname == pods.PRIMARY_IFNAME and enforcer.enforcing:
+        if is_primary and enforcer.enforcing:
             what = f"this node enforces NetworkPolicy, but {network.name} was created without --kubernetes"
             raise CniRefusal(
                 CniErrorCode.INVALID, what, "use a pod network, or run: meshctl kubernetes teardown"
             )
         yield wanted
     elif not all(pod):
-        # Old runtimes pass no UID. Nor does podman 4, which repeats the container's name as the namespace.
-        if (
-            pod.namespace
-            and "K8S_POD_INFRA_CONTAINER_ID" in args
-            and pod.namespace != pod.name
-            and enforcer.enforcing
-        ):
+        if is_pod and enforcer.enforcing:
             what = "CNI_ARGS: K8S_POD_UID is missing, so the pod's NetworkPolicy rules cannot be known"
             raise CniRefusal(CniErrorCode.ENVIRONMENT, what, "upgrade the container runtime")
         yield wanted

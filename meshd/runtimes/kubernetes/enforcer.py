@@ -2,7 +2,7 @@
 
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
@@ -34,6 +34,7 @@ OFF_MARKER = (
 )
 NO_BRIDGE_NETFILTER = "the kernel module br_netfilter is not loaded"
 LOAD_MODULE = shell.quote_command("modprobe", "br_netfilter")
+SET_UP = "run meshctl kubernetes setup here, or meshctl kubernetes teardown on every node"
 TEND_S = 5.0
 
 
@@ -55,6 +56,8 @@ class PodEnforcer:
         # The Unix time at which the rules were last known to be current.
         self.confirmed_at: float | None = None
         self.since = 0.0  # the monotonic time at which enforcement was switched on, or the daemon started
+        self.refused_networks: set[NetworkId] = set()  # pods were refused there for lack of enforcement
+        self.on_refusal: Callable[[], None] = lambda: None
         self.link = self._new_watcher_link()
         self._contact = ApiServerStatus(None)
         self._switching = trio.Lock()
@@ -81,6 +84,32 @@ class PodEnforcer:
         if self.confirmed_at is None:
             return None
         return max(self._unix_time() - self.confirmed_at, 0.0) if self.problem else 0.0
+
+    def enforcing_peers(self, network: NetworkId) -> list[HostId]:
+        """List the other members whose enforcement rules out unprotected pods on a network.
+
+        A node whose pods are all on other pod networks belongs to another Kubernetes cluster.
+        """
+        cluster = self._cluster
+        pod_networks = {id_ for id_, each in cluster.networks.items() if is_kubernetes(each)}
+        found = []
+        for host in (cluster.remaining() & cluster.hosts.keys()) - {cluster.me}:
+            if cluster.hosts[host].enforces_pod_policy:
+                used = {id_ for id_ in pod_networks if cluster.has_containers(id_, host)}
+                if network in used or not used or network not in pod_networks:
+                    found.append(host)
+        return found
+
+    def check_may_skip_enforcement(self, network: NetworkId) -> None:
+        """Raise Unavailable if a new pod would be open here, although another node enforces NetworkPolicy."""
+        if not self.enforcing and (peers := self.enforcing_peers(network)):
+            self.refused_networks.add(network)
+            self.on_refusal()
+            raise Unavailable(
+                f"NetworkPolicy is enforced on {self._cluster.host_names(peers)}, but not on this node",
+                SET_UP,
+                unchanged=True,
+            )
 
     def at_start(self) -> None:
         """Resume enforcement. Call this before the reconciler starts, or it would remove the barrier."""

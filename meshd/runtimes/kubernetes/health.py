@@ -12,15 +12,17 @@ from meshd.core.plan.recovered import is_recovered
 from meshd.core.state import labels as limits
 from meshd.core.state.kubeservices import IPVS_DEVICE
 from meshd.core.state.networks.kubernetes import is_kubernetes
+from meshd.core.state.pods import is_primary_interface
 from meshd.model import text_first
 from meshd.runtimes.kubernetes import labels
-from meshd.runtimes.kubernetes.enforcer import LOAD_MODULE, NO_BRIDGE_NETFILTER, PodEnforcer
+from meshd.runtimes.kubernetes.enforcer import LOAD_MODULE, NO_BRIDGE_NETFILTER, SET_UP, PodEnforcer
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import OK, WARN, Finding
 
 CHECK = "Kubernetes NetworkPolicy"
 STALE = AlarmKind("networkpolicy-stale", check=CHECK)
 FAULTY = AlarmKind("networkpolicy-faulty", check=CHECK)
+MISSING = AlarmKind("networkpolicy-missing", check=CHECK)
 
 GRACE_S = 5.0  # a watcher that restarts within this time raises no alarm
 
@@ -75,6 +77,7 @@ def doctor_findings(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Finding
 
 def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
     """Raise or clear the alarms about outdated rules, and about rules that do not work as written."""
+    cluster.alarms.update(MISSING, None if enforcer.enforcing else _missing_alarm(cluster, enforcer))
     stale = None
     age_s = enforcer.age_s()
     if (
@@ -101,6 +104,20 @@ def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
             cluster.alarms.report(faults[subject])
         else:
             cluster.alarms.clear(FAULTY, subject)
+
+
+def _missing_alarm(cluster: Cluster, enforcer: PodEnforcer) -> Alarm | None:
+    """Report that this node has pods, or was asked for one, and lacks the other nodes' enforcement."""
+    if not any(each.enforces_pod_policy for each in cluster.hosts.values()):
+        return None
+    own = (cluster.endpoints[id_] for id_ in cluster.endpoints.of(cluster.me))
+    networks = {each.network for each in own if is_primary_interface(each)} | enforcer.refused_networks
+    peers = {host for network in networks for host in enforcer.enforcing_peers(network)}
+    summary = (
+        f"NetworkPolicy is enforced on {cluster.host_names(peers)}, but not on this node: "
+        "it starts no new pods, and its running pods are open"
+    )
+    return MISSING(summary, SET_UP) if peers else None
 
 
 def _has_ipvs_device() -> bool:

@@ -1,5 +1,6 @@
 """The API's routes that switch NetworkPolicy enforcement on and off."""
 
+from meshd.features.hosts.own_record import OwnRecordPublisher
 from meshd.runtimes.kubernetes import health
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
 from meshd.runtimes.kubernetes.health import NetworkPolicyShape
@@ -12,20 +13,26 @@ async def _show_network_policy(enforcer: PodEnforcer, call: RequestContext) -> N
     return health.state(enforcer)
 
 
-async def _enforce_network_policy(enforcer: PodEnforcer, call: RequestContext) -> NetworkPolicyShape:
+async def _enforce_network_policy(
+    cluster: Cluster, enforcer: PodEnforcer, own_record: OwnRecordPublisher, call: RequestContext
+) -> NetworkPolicyShape:
     """Enforce NetworkPolicy objects on this node, also after a reboot.
 
-    From now on, a pod starts only once the watcher has supplied its rules.
+    From now on, a pod starts only once the watcher has supplied its rules, and nodes without
+    enforcement start none.
     """
     await enforcer.switch(on=True)
+    await own_record.republish_if_stale()
+    health.update_alarms(cluster, enforcer)
     return health.state(enforcer)
 
 
 async def _ignore_network_policy(
-    cluster: Cluster, enforcer: PodEnforcer, call: RequestContext
+    cluster: Cluster, enforcer: PodEnforcer, own_record: OwnRecordPublisher, call: RequestContext
 ) -> NetworkPolicyShape:
     """Stop enforcing NetworkPolicy objects on this node, and remove their rules."""
     await enforcer.switch(on=False)
+    await own_record.republish_if_stale()
     health.update_alarms(cluster, enforcer)
     return health.state(enforcer)
 

@@ -480,6 +480,27 @@ def test_a_pod_that_connects_at_once_is_already_isolated(cluster, pods, nine):
         assert [to_forbidden, to_allowed] == ["denied", "ready"]
 
 
+@pytest.mark.remedy("networkpolicy-missing")
+def test_a_node_that_is_not_set_up_starts_no_pod_until_it_is(cluster, nine):
+    node = cluster.nodes[1]
+    pod = Party("waiting", [], node.name, "x")
+    node.json("kubernetes", "teardown")
+    try:
+        assert "meshctl kubernetes setup" in " ".join(node.status()["health"])
+        cluster.call("POST", "/api/v1/namespaces/x/pods", runnable(pod))
+        events = ("get", "events", "-n", "x", f"--field-selector=involvedObject.name={pod.name}")
+        wait_for(
+            "kubelet reports the refusal", START_S, lambda: "kubernetes setup" in cluster.kubectl(*events)
+        )
+        with promise("no pod starts without its NetworkPolicy"):
+            assert "waiting.x.pod" not in {each["name"] for each in node.get("endpoints")}
+    finally:
+        cluster.enforce_policies()
+    cluster.kubectl("wait", "-n", "x", f"pod/{pod.name}", "--for=condition=Ready", f"--timeout={START_S}s")
+    assert "kubernetes setup" not in " ".join(node.status()["health"])
+    cluster.kubectl("delete", "-n", "x", f"pod/{pod.name}")
+
+
 def test_the_watchers_token_can_only_read_and_the_daemon_cannot_read_it(cluster, nine):
     account = "--as=system:serviceaccount:kube-system:meshd"
     granted = cluster.kubectl("auth", "can-i", "--list", "--no-headers", account).splitlines()

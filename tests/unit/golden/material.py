@@ -164,6 +164,10 @@ ITEMS: dict[str, Item] = {
         Kind.HOST, b"\xb1" * 16, Version(0, 1_790_000_000_003, b"\xb1" * 16),
         HostFacts("host9", bytes((10, 0, 0, 101)), 4789, 1500, avoids_clear_text=True),
     ),
+    "host-enforces-pod-policy": Item(
+        Kind.HOST, b"\xb5" * 16, Version(0, 1_790_000_000_004, b"\xb5" * 16),
+        HostFacts("host10", bytes((10, 0, 0, 102)), 4789, 1500, enforces_pod_policy=True),
+    ),
     "network-encrypted-in-use": Item(
         Kind.NETWORK, b"\xb2" * 16, Version(0, 4_294_443_008, A),
         Network("vault", "overlay", (), options={"encrypted": "yes"}, clear_text="ending", oversized=True),

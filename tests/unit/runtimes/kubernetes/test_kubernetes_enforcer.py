@@ -3,6 +3,7 @@
 import ipaddress
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -13,7 +14,7 @@ from meshd.core.state.kubeservices import KubeProxyForwarding, ServicePortBacken
 from meshd.core.state.rulings import Flow
 from meshd.errors import KernelError
 from meshd.features.policy.nftables.chains import DENIED_S
-from meshd.model import text_ip
+from meshd.model import Rank, text_ip
 from meshd.runtimes.kubernetes import health, link, saved
 from meshd.runtimes.kubernetes.enforcer import OFF_MARKER, PodEnforcer
 from meshd.runtimes.kubernetes.protocol import IpBlock, LocalPod, PeerPod, Policy, Port, Rule, Untrack
@@ -55,6 +56,11 @@ class Node(PolicySite):
         runtime.cookie = 100 + len(self.cluster.endpoints)
         args = f"K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};K8S_POD_UID={uid}"
         return await runtime.code("ADD", config, container=name, args=args)
+
+    async def add_remote(self, name="app", uid="5"):
+        """Give host2 a pod, as if that had started before host1 was set up."""
+        with mock.patch.object(PodEnforcer, "enforcing_peers", return_value=[]):
+            await self.add(name, uid, host=1)
 
     def pod(self, key=WEB):
         return next((each for each in self.world.hosts[1].endpoints.values() if each.name == key), None)
@@ -101,6 +107,57 @@ async def test_an_enforcing_node_refuses_pods_on_an_ordinary_network(node):
     assert "without --kubernetes" in (await node.add(network="plain"))[1]
 
 
+def missing_alarm(host):
+    health.update_alarms(host, host.features.kubernetes.enforcer)
+    return host.alarms.is_active(health.MISSING)
+
+
+@pytest.mark.parametrize("network", ["blue", "plain"])
+@pytest.mark.parametrize("way_back", ["teardown", "leave"])
+async def test_a_node_without_enforcement_starts_no_pod_while_another_enforces(node, network, way_back):
+    one, two = node.world.hosts
+    await made(one, "plain", subnet="10.2.0.0/24")
+    assert not missing_alarm(two)  # it may be no Kubernetes node at all
+    node.watcher.stop()
+    node.world.down.add(one.me)
+    code, text = await node.add(host=1, network=network)
+    assert (code, node.pod()) == (11, None)
+    assert "meshctl kubernetes setup" in text
+    assert two.alarms.is_active(health.MISSING)
+
+    node.world.down.clear()
+    if way_back == "teardown":
+        await node.ok("DELETE", "kubernetes/policy")
+    else:
+        two.sees(one, Rank.LEFT)
+    assert not missing_alarm(two)
+    await node.add(host=1, network=network)
+    assert node.pod()
+
+
+async def test_pods_that_already_run_without_enforcement_raise_an_alarm(node):
+    await node.add_remote()
+    assert missing_alarm(node.world.hosts[1])
+
+
+async def test_enforcement_stops_neither_other_runtimes_nor_another_clusters_pods(node):
+    two = node.world.hosts[1]
+    podman = "K8S_POD_NAMESPACE=job;K8S_POD_NAME=job;K8S_POD_INFRA_CONTAINER_ID=job"
+    await Runtime(two, node.folder).code("ADD", {}, container="job", args=podman)
+    await node.add()
+    await made(node.cluster, "other", subnet="10.2.0.0/24", options={"kubernetes": "yes"})
+    await node.add("app", "5", host=1, network="other")
+    assert {"job", APP} <= {each.name for each in two.endpoints.values()}
+    assert not missing_alarm(two)
+
+
+async def test_a_starting_daemon_keeps_announcing_its_enforcement(node):
+    one = node.world.restart(node.cluster)
+    one.ready = False
+    await one.features.hosts.own_record.republish_if_stale()
+    assert node.world.hosts[1].hosts[one.me].enforces_pod_policy
+
+
 async def test_a_pods_labels_follow_it_but_do_not_replace_those_of_the_runtime(node):
     namespace = "io.kubernetes.pod.namespace"
     await node.add()
@@ -111,7 +168,7 @@ async def test_a_pods_labels_follow_it_but_do_not_replace_those_of_the_runtime(n
 
 async def test_a_restarted_daemon_has_the_rules_without_a_watcher(node, monkeypatch):
     await node.add()
-    await node.add("app", "5", host=1)
+    await node.add_remote()
     monkeypatch.setattr(saved, "SLACK_BYTES", 0)
     for groups in [("back",), ("front",)] * 8:
         await node.update(peers={APP: PeerPod("5", groups)})
@@ -155,7 +212,7 @@ async def test_an_invalid_message_costs_only_the_connection(node, line):
 
 async def test_policy_test_and_trace_name_the_policy_from_any_node(node):
     await node.add()
-    await node.add("app", "5", host=1)
+    await node.add_remote()
     denied = await node.verdict(APP)
     assert not denied["allowed"]
     assert f"{WEB} is isolated for ingress by NetworkPolicy shop/front" in denied["reason"]
@@ -177,7 +234,7 @@ async def test_policy_test_and_trace_name_the_policy_from_any_node(node):
 
 async def test_policy_test_judges_a_node_by_its_name(node):
     await node.add()
-    await node.add("app", "5", host=1)
+    await node.add_remote()
     own = ipaddress.ip_address(node.cluster.hosts[node.world.hosts[1].me].vtep)
     for ip in (own, own + 1):
         await node.update(policies={"shop/front": Policy((Rule(blocks=(IpBlock(f"{ip}/32"),)),))})
@@ -187,7 +244,7 @@ async def test_policy_test_judges_a_node_by_its_name(node):
 
 async def test_policy_denied_names_the_policy_until_it_allows_the_flow(node):
     await node.add()
-    await node.add("app", "5", host=1)
+    await node.add_remote()
     element = node.enforcer.tables.key("denied_in4", node.pod().ips[0], node.pod(APP).ips[0], 6, 80)
     kernel = {element: DynamicElementStats(3, DENIED_S)}
 
@@ -281,7 +338,7 @@ async def with_service(node, *backends, protocol=6):
     """Run "web" on host1, and "app" and "spare" on host2, which forwards the ClusterIP's port 53 to port 80."""
     await node.add()
     for name, uid in (("app", "5"), ("spare", "6")):
-        await node.add(name, uid, host=1)
+        await node.add_remote(name, uid)
     ips = [text_ip(node.pod(f"{name}.shop.pod").ips[0]) for name in backends]
     forwards = [ServicePortBackend("shop/front", protocol, 53, ip, 80) for ip in ips or [""]]
     node.world.hosts[1].kernel.kube_proxy = lambda *_: KubeProxyForwarding(forwards)
@@ -334,7 +391,7 @@ async def test_policy_test_does_not_take_a_host_port_for_the_node_itself(node):
     await node.add(
         runtimeConfig={"portMappings": [{"hostPort": 9090, "containerPort": 80, "protocol": "tcp"}]}
     )
-    await node.add("app", "5", host=1)
+    await node.add_remote()
     test = f"policy/test?from={APP}&to={text_ip(node.cluster.hosts[node.cluster.me].vtep)}"
     assert f"hostPort of {WEB}" in (await node.refused("GET", f"{test}&port=9090"))["what"]
     assert (await node.ok("GET", f"{test}&port=9091"))["allowed"]
