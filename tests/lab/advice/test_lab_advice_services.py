@@ -153,7 +153,7 @@ POLICY = {
         "host1: meshctl policy isolate blue --select web --egress", "trace web 192.0.2.254", "web is isolated for egress", "(.*)",
         "host1: {0}", NO_POLICY,
     ),
-    "published port": Case(ISOLATE, PUBLISHED, "the policy denies .* to shop", "(meshctl policy allow .*)", "host1: {0}", NO_POLICY),
+    "published port": Case(lines(ISOLATE, "host1: meshctl policy allow blue --from web --to app=shop"), PUBLISHED, "the policy denies .* to shop", "(meshctl policy allow .*)", "host1: {0}", NO_POLICY),
 }  # fmt: skip
 
 

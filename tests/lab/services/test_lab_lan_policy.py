@@ -187,20 +187,24 @@ def test_a_container_of_another_network_keeps_its_address(lab3, site, attach, ne
 
 
 @pytest.mark.long
-def test_the_commands_judge_a_call_to_another_hosts_address_as_the_hosts(lab3, site, attach, overlay):
+def test_a_call_to_another_hosts_address_needs_rules_for_the_caller_and_for_its_host(
+    lab3, site, attach, overlay
+):
     one, two, three = lab3.hosts
     site.backend(three, overlay, "--publish=9090:8000")
     site.create(overlay, published=PUBLISHED)
     friend, stranger = callers(lab3, attach, overlay)
     one.json("policy", "isolate", overlay, "--select", "web")
-    for source, caller, here in (("app=friend", friend, True), (LAN[0], stranger, False)):
+    for source in ("app=friend", LAN[0]):
         allow(lab3, overlay, source, "web")
-        for host, port in ((one, PORT), (two, PORT), (three, 9090)):
-            allowed = (host is one) == here
-            assert isinstance(ask(caller.ns, host.address, port), tuple) == allowed
+        for caller, (host, port) in itertools.product(
+            (friend, stranger), ((one, PORT), (two, PORT), (three, 9090))
+        ):
+            allowed = caller is friend and (host is one or source == LAN[0])
+            assert isinstance(ask(caller.ns, host.address, port, seconds=1), tuple) == allowed
             assert_commands_say(lab3, caller, allowed, [host.address], port)
-    for ip, words in ((two.address, "host1 masquerades calls"), ("192.168.7.7", "if a host has it")):
-        assert words in one.json("policy", "test", stranger.name, ip, "--port", str(PORT))["reason"]
+    for ip, words in ((two.address, "through a published port"), ("192.168.7.7", "if a host has it")):
+        assert words in one.json("policy", "test", friend.name, ip, "--port", str(PORT))["reason"]
 
 
 @pytest.mark.long
