@@ -12,6 +12,7 @@ from meshd.features.networks import cleartext, update
 from meshd.features.networks.ensure import ensure_network
 from meshd.features.networks.networks import create_network
 from meshd.model import Rank
+from meshd.system.agent.rollout import Rollout
 from tests.support.applying import apply, export
 from tests.support.publichosts import PUBLIC, move_to
 from tests.support.world import World, attach
@@ -85,7 +86,7 @@ async def test_export_of_a_private_cluster_is_encrypted_on_a_public_one_unless_c
 
 
 async def accept_by_update(host):
-    await update.update_encryption(host, None, "blue", update.NetworkUpdate(encrypted=False))
+    await update.update_encryption(host, None, Rollout(host), "blue", update.NetworkUpdate(encrypted=False))
 
 
 async def accept_by_create(host):
@@ -142,5 +143,5 @@ async def test_impossible_update_of_encryption_changes_nothing(name, wanted, err
     await create_network(host, NetworkRequest("local", "bridge"))
     before = dict(host.networks)
     with pytest.raises(error, match=says):
-        await update.update_encryption(host, None, name, update.NetworkUpdate(**wanted))
+        await update.update_encryption(host, None, Rollout(host), name, update.NetworkUpdate(**wanted))
     assert host.networks == before
