@@ -11,6 +11,7 @@ import msgspec
 from meshd.core.plan import portranges
 from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.addresses.singles import SERVICES
 from meshd.core.state.capabilities import describe_member
 from meshd.core.state.networks.docker import LABEL as DOCKER_LABEL
 from meshd.core.state.networks.request import ID
@@ -500,6 +501,7 @@ def _highest_free_index(cluster: Cluster, layout: AddressLayout, network: Item) 
     for part in layout.active_spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
             free = index not in use.holders and not use.is_cooling_down(index, now)
+            free = free and cluster.grants.owner_of(network.id, index) != SERVICES  # a move releases none
             if free and part.why_reserved(index) is None and not part.ends_in_zero(index):
                 return index
     return None

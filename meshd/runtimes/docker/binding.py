@@ -204,7 +204,9 @@ async def remember_encryption(cluster: Cluster, network: bytes) -> None:
     """
     async with cluster.locks.docker_network_lock:
         for binding in all_bindings(cluster):
-            if not binding.request:
+            # An unused Docker network may yet turn out to belong to a kept network (kept.py).
+            is_unmatched = binding.docker_name is None and not cluster.has_containers(network, cluster.me)
+            if not binding.request or is_unmatched:
                 continue
             bound = _find_matching_network(cluster, binding)
             asked = stored_request(binding)
@@ -343,8 +345,6 @@ async def bind_docker_network(
                 text for text in facts.ip_range if any(map(ipaddress.ip_network(text).overlaps, subnets))
             )
             asked = msgspec.structs.replace(asked, ip_range=tuple(ranges))
-        if encrypted.is_encrypted(facts) and not docker_names(cluster, item.id):  # else see kept.py
-            asked.options[encrypted.OPTION] = "yes"  # as in ``remember_encryption``
         try:
             await _store_binding(endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
         except BaseException:

@@ -106,9 +106,11 @@ async def test_a_network_that_was_encrypted_later_is_recreated_encrypted(nursery
     early, late = map(Engine, world.hosts)
     assert await early.create(options={}, ipam={}, pool=BOTH[0]) == {}
     (id_,) = early.cluster.networks
+    await early.cluster.features.docker.ctx.kept_networks.match(NET, "shop")  # as after Docker's event
     world.nursery = nursery
     await write_encrypted_record(late.cluster, id_)
     assert await late.create(options={}, ipam={}, pool=BOTH[0]) == {}
+    await late.cluster.features.docker.ctx.kept_networks.match(NET, "shop")
     await trio.testing.wait_all_tasks_blocked(0.2)
     for engine in (early, late):
         await remove_network(engine.cluster, next(iter(engine.cluster.networks)).hex())
