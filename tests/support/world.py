@@ -207,11 +207,13 @@ class World:
         self._down = _HostIds(self._detect_failures)
         self._cut_off = _HostIds(self._detect_failures)
         self._unreachable = set()  # pairs of observer and host
+        self._drawn = {}
         records = [_records(number + 1) for number in range(hosts)]
         self.hosts = [self._host(*own, itertools.chain(*records)) for own in records]
 
     def _host(self, member, record, records):
-        name, store, drawn = member.body.name, Store(SECRET), itertools.count(1)
+        name, store = member.body.name, Store(SECRET)
+        drawn = self._drawn.setdefault(name, itertools.count(1))  # so a restarted host repeats no id
         for item in records:
             store.merge(item)
 

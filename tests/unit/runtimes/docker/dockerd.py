@@ -1,13 +1,16 @@
 """A stand-in for dockerd that calls the plugin of a cluster in memory."""
 
+import itertools
 import json
 import os
+from ipaddress import ip_network
 
 import trio.testing
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.networks import networks
 from meshd.model import text_ip
+from meshd.runtimes.docker.binding import network_of
 from meshd.runtimes.docker.cnm.plugin import CnmApi
 from meshd.system.http.credentials import AccessPolicy, PeerCredentials
 from meshd.system.http.exchange import Request
@@ -147,6 +150,32 @@ class Engine:
             (endpoint.name, [text_ip(ip) for ip in endpoint.ips])
             for endpoint in self.cluster.endpoints.values()
         )
+
+
+class DockerProject:
+    """A Compose project with `driver: meshd` and one container."""
+
+    ids = (f"{number:012}" + "a" * 52 for number in itertools.count(1))
+
+    def __init__(self, name, **options):
+        self.name, self.options = name, options
+
+    async def up(self, engine, subnet, ipam=None):
+        """Return the network of the container, or the error that keeps it from starting."""
+        self.engine, self.id, self.subnet = engine, next(self.ids), subnet
+        prefix = ip_network(subnet)
+        gateway = f"{prefix[1]}/16" if ipam is None else ""
+        assert await engine.create(self.id, pool=subnet, gateway=gateway, ipam=ipam, **self.options) == {}
+        engine.names[self.id] = self.name
+        address = {"Address": f"{prefix[2]}/16"}
+        if ipam is not None:
+            address = await engine.well("IpamDriver.RequestAddress", {"PoolID": engine.pools[self.id, 4]})
+        body = {"NetworkID": self.id, "EndpointID": self.id, "Interface": {"Address": address["Address"]}}
+        answer = await engine.post("NetworkDriver.CreateEndpoint", body)
+        return answer.get("Err") or network_of(engine.cluster, self.id).id
+
+    async def down(self):
+        await self.engine.well("NetworkDriver.DeleteNetwork", {"NetworkID": self.id})
 
 
 async def blue(cluster, name="blue", driver="overlay", subnets=("10.1.0.0/20",), **more):

@@ -1,50 +1,20 @@
 """A restricted network outlives Docker's, and Docker's next network of that name finds it again."""
 
-import itertools
-from ipaddress import ip_network
-
 import pytest
 
 from meshd.features.networks.update import write_encrypted_record
-from meshd.runtimes.docker.binding import network_of
 from tests.support.policy_site import PolicySite
-from tests.unit.runtimes.docker.dockerd import Engine
+from tests.unit.runtimes.docker.dockerd import DockerProject, Engine
 
 FIRST, SECOND = "172.18.0.0/16", "172.19.0.0/16"
 INTERNAL = {"com.docker.network.internal": True}
-
-
-class Project:
-    """A Compose project with `driver: meshd` and one container."""
-
-    ids = (f"{number:012}" + "a" * 52 for number in itertools.count(1))
-
-    def __init__(self, name, **options):
-        self.name, self.options = name, options
-
-    async def up(self, engine, subnet, ipam=None):
-        """Return the network of the container, or the error that keeps it from starting."""
-        self.engine, self.id = engine, next(self.ids)
-        prefix = ip_network(subnet)
-        gateway = f"{prefix[1]}/16" if ipam is None else ""
-        assert await engine.create(self.id, pool=subnet, gateway=gateway, ipam=ipam, **self.options) == {}
-        engine.names[self.id] = self.name
-        address = {"Address": f"{prefix[2]}/16"}
-        if ipam is not None:
-            address = await engine.well("IpamDriver.RequestAddress", {"PoolID": engine.pools[self.id, 4]})
-        body = {"NetworkID": self.id, "EndpointID": self.id, "Interface": {"Address": address["Address"]}}
-        answer = await engine.post("NetworkDriver.CreateEndpoint", body)
-        return answer.get("Err") or network_of(engine.cluster, self.id).id
-
-    async def down(self):
-        await self.engine.well("NetworkDriver.DeleteNetwork", {"NetworkID": self.id})
 
 
 @pytest.fixture
 async def site(autojump_clock):
     site = PolicySite()
     site.engines = [Engine(host) for host in site.world.hosts]
-    site.shop = Project("shop_default")
+    site.shop = DockerProject("shop_default")
     site.network = await site.shop.up(site.engines[0], FIRST)
     return site
 
@@ -79,7 +49,7 @@ async def test_network_without_restrictions_is_removed(site):
 
 @pytest.mark.parametrize("options", [{}, INTERNAL])
 async def test_projects_that_swap_subnets_keep_their_own_networks(site, options):
-    engine, blog = site.engines[0], Project("blog_default", **options)
+    engine, blog = site.engines[0], DockerProject("blog_default", **options)
     await isolate(site, site.network)
     await serve(site, site.network)
     await site.shop.down()
@@ -104,7 +74,9 @@ async def test_container_does_not_start_if_its_kept_network_cannot_move(site, ca
         await site.shop.down()
     if cause == "creator":
         site.world.down.add(site.cluster.me)
-    again = Project("" if cause == "no name" else "shop_default", **(INTERNAL if cause == "settings" else {}))
+    again = DockerProject(
+        "" if cause == "no name" else "shop_default", **(INTERNAL if cause == "settings" else {})
+    )
     error = await again.up(site.engines[1], SECOND)
     assert words in error
     assert f"meshctl docker create {site.cluster.network_name(site.network)}" in error
