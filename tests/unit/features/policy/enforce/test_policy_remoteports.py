@@ -12,7 +12,7 @@ from meshd.features.policy.nftables.remoteports import ALLOWED, AUDITED, DROPPED
 from meshd.features.services.model.records import updated_record
 from meshd.features.services.model.spec import settings_of
 from meshd.features.services.model.table import service_id
-from meshd.model import Kind, text_ip
+from meshd.model import Item, Kind, Version, Withheld, text_ip
 from tests.support.attaching import ask, made
 from tests.support.policy_site import PolicySite
 from tests.support.world import attach
@@ -122,6 +122,14 @@ async def test_ports_follow_the_service_and_the_hosts_addresses(site):
         [replace(item, version=version, body=replace(item.body, nic_addresses=(LAN_ADDRESS,)))]
     )
     assert site.verdict(site.cache, 15432, LAN_ADDRESS) == DROPPED
+
+
+async def test_port_is_not_judged_at_a_host_that_withholds_it(site):
+    await site.isolate(select="sql")
+    assert site.verdict(site.cache, 6432) == DROPPED
+    other = site.world.hosts[1]
+    await other.writer.commit([Item(Kind.WITHHELD, other.me, Version(0, 99, other.me), Withheld(None))])
+    assert [site.verdict(site.cache, port) for port in (6432, 15432)] == [None, DROPPED]
 
 
 async def test_lan_address_of_a_service_is_judged(site):
