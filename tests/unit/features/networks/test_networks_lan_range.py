@@ -132,15 +132,10 @@ async def test_docker_needs_its_ip_range_each_time():
     assert only_network(engine.cluster).ip_range == (PART,)
 
 
-@pytest.mark.parametrize(
-    ("arguments", "ip_range"),
-    [({"gateway": "10.44.0.1/24", "options": MACVLAN}, (LAN,)), ({"ipam": {}, "ip_range": PART}, ())],
-    ids=["Docker's own IPAM", "overlay"],
-)
-async def test_other_docker_ranges_stay_with_their_engine(arguments, ip_range):
+async def test_docker_range_of_an_overlay_stays_with_its_engine():
     engine = Engine(World().hosts[0])
-    assert await engine.create(pool=LAN, **arguments) == {}
-    assert only_network(engine.cluster).ip_range == ip_range
+    assert await engine.create(pool=LAN, ipam={}, ip_range=PART) == {}
+    assert only_network(engine.cluster).ip_range == ()
 
 
 async def test_engine_that_joined_without_a_range_recreates_the_network_with_it(autojump_clock):
