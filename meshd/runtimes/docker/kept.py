@@ -6,12 +6,15 @@ is matched once more, by name and before its first container, and the kept netwo
 
 from collections.abc import Sequence
 from contextlib import suppress
+from ipaddress import ip_network
 
 from msgspec.structs import replace
 
+from meshd.core.state.addresses.layout import Prefix
 from meshd.core.state.networks.docker import LABEL, NAMES_LABEL
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.matching import differences
+from meshd.core.state.networks.request import taken_prefixes
 from meshd.core.state.networks.retired import active_subnets
 from meshd.errors import Conflict, MeshdError
 from meshd.features.networks import networks
@@ -21,7 +24,7 @@ from meshd.features.networks.restrictions import restrictions_of
 from meshd.features.networks.update import NetworkUpdate, update_network
 from meshd.features.services import manage
 from meshd.features.services.context import ServiceContext
-from meshd.model import DockerNetwork, NetworkId, Subnet
+from meshd.model import ID_BYTES, DockerNetwork, NetworkId, Subnet
 from meshd.runtimes.docker import binding as docker
 from meshd.runtimes.docker.containers.requesters import RequesterIdentifier
 from meshd.system.agent.queries import query_live_hosts
@@ -34,6 +37,25 @@ class KeptNetworks:
         self._ctx = ctx
         self._cluster = ctx.cluster
         self._requesters = requesters
+        self.offered: set[str] = set()  # former subnets, from RequestPool until CreateNetwork
+
+    def choose_subnet(self, v6: bool) -> Prefix:
+        """Choose a subnet for a Docker network whose name is not known yet. Raises Unavailable.
+
+        It may be a kept network's successor, and a network can have only eight subnets in its life. So an
+        unused kept network's former subnet comes first.
+        """
+        cluster = self._cluster
+        taken = taken_prefixes(cluster.claims, cluster.hosts.values())
+        for id_, network in cluster.networks.items():
+            is_kept = network.retired and docker.docker_names(cluster, id_)
+            if is_kept and not (cluster.has_containers(id_) or docker.bindings_to(cluster, id_)):
+                for subnet in (ip_network(each.cidr) for each in network.retired):
+                    is_free = not any(each.find_overlapping_prefix(subnet) for each in taken)
+                    if is_free and (subnet.version == 6) == v6 and str(subnet) not in self.offered:
+                        self.offered.add(str(subnet))
+                        return subnet
+        return docker.free_prefix(cluster, v6, cluster.entropy(ID_BYTES))
 
     async def match_all(self) -> None:
         """Match the Docker networks whose names are not recorded yet. A container's start reports errors."""

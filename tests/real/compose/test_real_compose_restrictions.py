@@ -61,6 +61,17 @@ def test_policy_outlasts_plain_down_whichever_subnet_docker_picks(folders, netwo
     first(f"meshctl compose down; meshctl network rm {name}")
 
 
+def test_network_returns_more_often_than_it_can_change_its_subnet(folders):
+    first = folders[0]
+    create = "docker network create -d meshd --ipam-driver meshd barn"
+    short_id = first(create)[:12]
+    first(f"meshctl policy isolate {short_id}")
+    for _ in range(10):
+        first(f"docker network rm barn && {create} && docker run --rm --network barn busybox true")
+    assert [each["network"] for each in first.host.get("policy")] == [short_id]
+    first(f"docker network rm barn && meshctl network rm {short_id}")
+
+
 def test_network_that_never_had_a_container_is_found_by_its_name(folders):
     first = folders[0]
     short_id = first("docker network create -d meshd --subnet 172.30.1.0/24 yard")[:12]

@@ -100,6 +100,7 @@ async def create_network(ctx: DockerContext, request: cnm.CreateNetwork) -> None
     """Map a new Docker network permanently to a meshd network."""
     wanted = _parse_create_arguments(request)
     cidrs = [subnet.cidr for subnet in wanted.subnets]
+    ctx.kept_networks.offered.difference_update(cidrs)
     ranges = [ctx.requested_ranges.pop(cidr) for cidr in cidrs if cidr in ctx.requested_ranges]
     wanted = msgspec.structs.replace(wanted, ip_range=tuple(ranges))
     try:

@@ -24,7 +24,7 @@ from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach, detach_vanished_endpoints
 from meshd.features.endpoints.reclaim import endpoints_of_dead_containers
 from meshd.features.networks import networks
-from meshd.model import ID_BYTES, Item
+from meshd.model import Item
 from meshd.runtimes.docker import binding, moves
 from meshd.runtimes.docker.cnm import protocol as cnm
 from meshd.runtimes.docker.cnm.driver import non_docker_options
@@ -73,7 +73,7 @@ async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestP
         found = networks.find_by_name_or_id(cluster, name)
         subnet = _select_subnet(found, wanted, 6 if ask.V6 else 4)
     else:
-        subnet = wanted or binding.free_prefix(cluster, ask.V6, cluster.entropy(ID_BYTES))
+        subnet = wanted or ctx.kept_networks.choose_subnet(ask.V6)
         found = binding.find_network_by_subnets(cluster, [str(subnet)])
         if left := binding.network_that_left(cluster, str(subnet)):  # the two pools would have the same id
             raise Conflict(

@@ -163,12 +163,12 @@ class DockerProject:
     async def up(self, engine, subnet, ipam=None):
         """Return the network of the container, or the error that keeps it from starting."""
         self.engine, self.id, self.subnet = engine, next(self.ids), subnet
-        prefix = ip_network(subnet)
-        gateway = f"{prefix[1]}/16" if ipam is None else ""
+        gateway = f"{ip_network(subnet)[1]}/16" if ipam is None else ""
         assert await engine.create(self.id, pool=subnet, gateway=gateway, ipam=ipam, **self.options) == {}
         engine.names[self.id] = self.name
-        address = {"Address": f"{prefix[2]}/16"}
-        if ipam is not None:
+        if ipam is None:
+            address = {"Address": f"{ip_network(subnet)[2]}/16"}
+        else:
             address = await engine.well("IpamDriver.RequestAddress", {"PoolID": engine.pools[self.id, 4]})
         body = {"NetworkID": self.id, "EndpointID": self.id, "Interface": {"Address": address["Address"]}}
         answer = await engine.post("NetworkDriver.CreateEndpoint", body)

@@ -42,6 +42,18 @@ async def test_restricted_network_is_found_again_with_any_subnet(site, restrict,
         assert [[each.cidr for each in one.subnets] for one in site.cluster.networks.values()] == [[subnet]]
 
 
+async def test_projects_never_run_out_of_subnets_that_meshd_chooses(site):
+    engine, projects = site.engines[0], [DockerProject(name) for name in ("blog", "wiki")]
+    networks = [await each.up(engine, "", ipam={}) for each in projects]
+    for network in networks:
+        await isolate(site, network)
+        await serve(site, network)
+    for step in (1, -1, -1) * 5:
+        for each in projects:
+            await each.down()
+        assert [await each.up(engine, "", ipam={}) for each in projects[::step]] == networks[::step]
+
+
 async def test_network_without_restrictions_is_removed(site):
     await site.shop.down()
     assert not site.cluster.networks
