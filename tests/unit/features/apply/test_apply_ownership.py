@@ -174,6 +174,14 @@ async def test_offline_host_causes_a_warning_until_it_confirms_a_deleted_network
     assert "host2" in (await site.ok("POST", "apply", file("[network.red]")))["warnings"][-1]
 
 
+async def test_kept_objects_stay_if_the_run_is_repeated_because_a_host_did_not_confirm(site):
+    await site.apply(manifest("a", network="[network.red]\n"))
+    site.world.cut_off = {site.world.hosts[1].me}
+    for _ in range(2):
+        await site.ok("POST", "apply?offline=host2", file(BLUE, extra="keep"))
+        assert await existing(site) == "a"
+
+
 @pytest.mark.parametrize("text", ["", "version = 1", "[network.red]"])
 async def test_an_emptied_or_unrelated_file_at_the_same_path_removes_nothing_unasked(site, text):
     await site.apply(manifest("a"))
