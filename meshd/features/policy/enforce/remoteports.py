@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from meshd.core.plan import elements, names
 from meshd.core.plan.rulesets import Ruleset
+from meshd.core.state.store import Change
 from meshd.features.policy.audit.deniedsets import KernelDeniedFlow
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.explain import published
@@ -21,7 +22,7 @@ from meshd.features.policy.model.selectors import Selector
 from meshd.features.policy.nftables.chains import DENIED_S
 from meshd.features.policy.nftables.classes import PeerClassNumbers, SetMultimap
 from meshd.features.policy.nftables.remoteports import ALLOWED, AUDITED, CHAINS, DROPPED, REJECTED, SETS
-from meshd.model import Attachment, Endpoint, EndpointId, Kind, NetworkId, Service
+from meshd.model import Attachment, Endpoint, EndpointId, Kind, MemberFacts, NetworkId, Service
 
 
 class _BackendClass(NamedTuple):
@@ -81,6 +82,16 @@ class RemotePortRuleset(Ruleset):
         """Note that the hosts' addresses, or this host's resolvers, may have changed."""
         for network in self._networks:
             self._network_changed(network)
+
+    def member_changed(self, change: Change) -> None:
+        """Note an upgrade or a rollback of another host, which changes the ports that it opens."""
+        now, before = change.body, change.former
+        if (
+            isinstance(now, MemberFacts)
+            and isinstance(before, MemberFacts)
+            and now.features != before.features
+        ):
+            self.addresses_changed(change)
 
     def denied_flow(
         self, element: elements.SetElementKey, usage: elements.DynamicElementStats

@@ -28,9 +28,11 @@ STEP_S = 0.02
 
 
 def record_of(tables: Tables, host: HostId) -> Withheld:
-    """Return a host's WITHHELD record. Hosts of 0.2.2587 and earlier have none."""
+    """Return a host's WITHHELD record. Release 0.2.2587 writes none, and ignores it after a rollback."""
     body = tables.store.body(Kind.WITHHELD, host)
-    return body if isinstance(body, Withheld) else NOTHING
+    member = tables.members.get(host)
+    is_ignored = member is not None and CAPABILITY not in member.facts.features
+    return body if isinstance(body, Withheld) and not is_ignored else NOTHING
 
 
 def ports_open_on(tables: Tables, host: HostId, service: Service) -> list[PortRangeMapping]:

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan import names
+from meshd.core.state.capabilities import SUPPORTED
 from meshd.core.state.rulings import Flow
 from meshd.features.endpoints.detach import detach
 from meshd.features.policy.nftables.remoteports import ALLOWED, AUDITED, DROPPED, REJECTED
@@ -130,6 +131,17 @@ async def test_port_is_not_judged_at_a_host_that_withholds_it(site):
     other = site.world.hosts[1]
     await other.writer.commit([Item(Kind.WITHHELD, other.me, Version(0, 99, other.me), Withheld(None))])
     assert [site.verdict(site.cache, port) for port in (6432, 15432)] == [None, DROPPED]
+
+
+async def test_withheld_port_is_judged_and_not_called_closed_while_its_host_is_rolled_back(site):
+    await site.isolate(select="sql")
+    other = site.world.hosts[1]
+    await other.writer.commit([Item(Kind.WITHHELD, other.me, Version(0, 99, other.me), Withheld(None))])
+    earlier = tuple(each for each in SUPPORTED if each != "withheld")
+    for features, verdict in ((SUPPORTED, None), (earlier, DROPPED), (SUPPORTED, None)):
+        site.world.announce_capabilities(other, features)
+        assert site.verdict(site.cache, 6432) == verdict
+        assert bool((await site.ok("GET", "services/sql"))["warnings"]) == (verdict is None)
 
 
 async def test_lan_address_of_a_service_is_judged(site):
