@@ -131,7 +131,7 @@ async def test_a_network_is_shown_with_all_that_its_record_says(flag):
         "name": "blue", "id": item.id.hex(), "driver": "overlay", "scope": "global", "vni": 5001, "subnets": ["10.1.0.0/20"],
         "gateways": ["10.1.0.1"], "mtu": 1300, "internal": False, "endpoints": 2, "state": "removing", "creator": "host2",
         "created": 1_700_001_000, "host_access": False, "broadcast": False, "heirs": ["host1"], "blocks": found["blocks"],
-        "clear_text": "default", "excluded_hosts": [], "retired": [], "remaining": [],
+        "clear_text": "default", "excluded_hosts": [], "retired": [], "remaining": [], "restrictions": [],
     } | shown(said)  # fmt: skip
 
 

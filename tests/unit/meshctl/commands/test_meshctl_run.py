@@ -146,7 +146,8 @@ def test_a_command_that_cannot_be_executed_has_a_shells_status(runner, meshctl, 
 def test_signals_go_to_the_command_and_the_endpoint_still_goes(runner, last):
     others = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT)
     traps = "".join(f"trap 'echo {number.name}' {number:d}; " for number in others)
-    script = f"{traps}trap 'exit 41' {last:d}; echo ready; for _ in $(seq 6000); do sleep 0.01; done"
+    # bash can lose a signal that arrives during a command substitution, so the loop has none.
+    script = f"{traps}trap 'exit 41' {last:d}; echo ready; for _ in {{1..6000}}; do sleep 0.01; done"
     with runner.start("run", "blue", "--", "bash", "-c", script, start_new_session=True) as process:
         assert process.stdout.readline() == "ready\n"
         for number in others:
