@@ -1,13 +1,14 @@
 """Keeps the set elements by which this host judges calls to other hosts' ports (nftables/remoteports.py).
 
 Published ports whose backends have the same rights share a *target*. So the work for a new caller depends on
-the policy, and not on the number of hosts or replicas.
+the policy, and not on the number of hosts, replicas or ports.
 """
 
+import bisect
 import contextlib
 import itertools
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from meshd.core.plan import elements, names
@@ -35,10 +36,11 @@ class _Target(NamedTuple):
     network: NetworkId
     backends: tuple[_BackendClass, ...]  # the isolated ones, in one IP version
     protocol: str
-    port: int  # the backends' port
+    port: int  # the first of a run of the backends' ports that all rules treat alike
 
 
-_Ports = dict[tuple[bytes, int, int], _Target]  # by a host's address, protocol and published port
+# The target and the backends' port, by a host's address, protocol and published port.
+_Ports = dict[tuple[bytes, int, int], tuple[_Target, int]]
 
 
 class _Publisher(NamedTuple):
@@ -101,13 +103,14 @@ class RemotePortRuleset(Ruleset):
         audit = int.from_bytes(verdict, sys.byteorder) == AUDITED
         idle_s = max(DENIED_S - usage.expires_s, 0)
         for publisher in self.publishers.values():
-            if target := publisher.ports.get((ip, protocol, int.from_bytes(port, "big"))):
+            if found := publisher.ports.get((ip, protocol, int.from_bytes(port, "big"))):
+                target, backend_port = found
                 callers = [each for each in self._callers(target.network) if each.ip == source]
                 backend = max(
                     target.backends, key=lambda each: [self._verdict(one, each, target) for one in callers]
                 )
                 flow = KernelDeniedFlow(
-                    "", INGRESS, source, target.protocol, target.port, audit, usage.packets, idle_s
+                    "", INGRESS, source, target.protocol, backend_port, audit, usage.packets, idle_s
                 )
                 return flow._replace(remote=publisher.backends[backend])
         return None
@@ -157,12 +160,13 @@ class RemotePortRuleset(Ruleset):
         record = self._ctx.cluster.endpoints.get(id_) or self._ctx.service_table.get(id_)
         is_judged = record and record.published and record.network in self._networks
         backends = dict(self._isolated_backends(id_, record)) if record and is_judged else {}
-        inputs = record, sorted(backends), self._addresses
+        starts = self._port_run_starts(record.network, backends) if record and backends else []
+        inputs = record, sorted(backends), starts, self._addresses
         former_inputs, _, ports = self.publishers.pop(id_, _Publisher(None, {}, {}))
         if inputs != former_inputs:
-            self._users.remove(before := {*ports.values()}, id_)
-            ports = self._ports(record, sorted(backends)) if record and backends else {}
-            self._users.add(after := {*ports.values()}, id_)
+            self._users.remove(before := {target for target, _ in ports.values()}, id_)
+            ports = self._ports(record, sorted(backends), starts) if record and backends else {}
+            self._users.add(after := {target for target, _ in ports.values()}, id_)
             self._stale_targets |= before ^ after
             self._numbers |= {
                 each: self._allocator.take_for(each.network, repr(each))
@@ -176,7 +180,7 @@ class RemotePortRuleset(Ruleset):
         # Calls to an attached host's own address arrive on its device, and not on the bridge.
         devices = (names.bridge, names.host) if id_ in self._ctx.cluster.attachments else (names.bridge,)
         wanted = {}
-        for (called, target), device in itertools.product(ports.items(), devices):
+        for (called, (target, _)), device in itertools.product(ports.items(), devices):
             name = elements.set_name_for_ip("ports", called[0])
             wanted[self.key(name, device(target.network), *called)] = self.value(name, self._numbers[target])
         self.put(id_, wanted)
@@ -198,13 +202,22 @@ class RemotePortRuleset(Ruleset):
                     selectors = tuple(sorted(policy.selectors.matching(peer)))
                     yield _BackendClass(len(peer.ip), selectors, denial), backend
 
-    def _ports(self, record: Endpoint | Service, backends: list[_BackendClass]) -> _Ports:
+    def _port_run_starts(self, network: NetworkId, backends: Iterable[_BackendClass]) -> list[int]:
+        """Return the ports, in order, at which a rule for these backends begins or ceases to apply."""
+        policy = self._ctx.policies.of(network)
+        selectors = {selector for each in backends for selector in each.selectors}
+        ranges = {permit.ports for each in selectors for permit in policy.permits_to(each)}
+        return sorted({0, *(each.first for each in ranges), *(each.last + 1 for each in ranges)})
+
+    def _ports(self, record: Endpoint | Service, backends: list[_BackendClass], starts: list[int]) -> _Ports:
         found = {}
         for ip, ports in published.remote_ports(record, self._addresses, self._ctx.cluster.me):
             classes = tuple(each for each in backends if each.address_size == len(ip))
             for port in ports.ports if classes else ():
-                target = _Target(record.network, classes, ports.protocol, ports.target_port_of(port))
-                found[ip, elements.PROTOCOLS[ports.protocol], port] = target
+                backend_port = ports.target_port_of(port)
+                start = starts[bisect.bisect(starts, backend_port) - 1]
+                target = _Target(record.network, classes, ports.protocol, start)
+                found[ip, elements.PROTOCOLS[ports.protocol], port] = target, backend_port
         return found
 
     def _put_verdicts(self, target: _Target) -> None:

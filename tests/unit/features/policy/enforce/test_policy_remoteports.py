@@ -144,6 +144,17 @@ async def test_withheld_port_is_judged_and_not_called_closed_while_its_host_is_r
         assert bool((await site.ok("GET", "services/sql"))["warnings"]) == (verdict is None)
 
 
+async def test_ports_of_a_range_share_their_verdicts_unless_a_rule_tells_them_apart(site):
+    request = ask("blue", 77, name="media", published=("21000-21999:1000-1999",))
+    await attach(site.world.hosts[1], request)
+    await site.isolate(select="media")
+    assert site.verdict(site.web, 21500) == DROPPED
+    await site.allow("web", "media", "1400-1500")
+    verdicts = [site.verdict(site.web, port) for port in (21000, 21399, 21400, 21500, 21501, 21999)]
+    assert verdicts == [DROPPED, DROPPED, ALLOWED, ALLOWED, DROPPED, DROPPED]
+    assert sum(each.set == "verdicts4" for each in site.elements()) == 2 * 3  # callers and runs of ports
+
+
 async def test_lan_address_of_a_service_is_judged(site):
     await site.isolate(select="sql")
     item = site.cluster.store.get(Kind.SERVICE, service_id(site.db.endpoint.network, "sql"))
