@@ -63,6 +63,22 @@ def test_denied_container_is_denied_at_another_hosts_ports(lab2, publish, attach
 
 
 @pytest.mark.long
+def test_denied_container_is_denied_inside_a_published_range(lab2, attach, overlay):
+    one, two = lab2.hosts
+    with site_in(lab2, attach) as site:
+        backend = site.backend(two, overlay, "--publish=19900-20299:7800-8199")
+        for source in ("app=friend", "outside"):
+            one.json("policy", "allow", overlay, "--from", source, "--to", backend.name)
+        one.json("policy", "isolate", overlay, "--select", backend.name)
+        friend, stranger = attach(one, overlay, "--label", "app=friend"), attach(one, overlay)
+        for ip in addresses(lab2, two):
+            assert isinstance(ask(friend.ns, ip, 20100), tuple)
+            with promise("a denied container does not reach its network's published ports"):
+                assert not answers(stranger.ns, ip, 20100)
+        assert {each["port"] for each in one.json("policy", "denied", "--network", overlay)} == {"8000/tcp"}
+
+
+@pytest.mark.long
 def test_audit_reject_and_a_flush_apply_to_another_hosts_ports(lab2, publish, attach, overlay):
     one, two = lab2.hosts
     ips = addresses(lab2, two)

@@ -22,7 +22,15 @@ from meshd.features.policy.model.peers import FlowPeer, PeerRole, peer_from_endp
 from meshd.features.policy.model.selectors import Selector
 from meshd.features.policy.nftables.chains import DENIED_S
 from meshd.features.policy.nftables.classes import PeerClassNumbers, SetMultimap
-from meshd.features.policy.nftables.remoteports import ALLOWED, AUDITED, CHAINS, DROPPED, REJECTED, SETS
+from meshd.features.policy.nftables.remoteports import (
+    ALLOWED,
+    AUDITED,
+    BLOCK_PORTS,
+    CHAINS,
+    DROPPED,
+    REJECTED,
+    SETS,
+)
 from meshd.model import Attachment, Endpoint, EndpointId, Kind, MemberFacts, NetworkId, Service
 
 
@@ -39,8 +47,9 @@ class _Target(NamedTuple):
     port: int  # the first of a run of the backends' ports that all rules treat alike
 
 
-# The target and the backends' port, by a host's address, protocol and published port.
-_Ports = dict[tuple[bytes, int, int], tuple[_Target, int]]
+# The target and the backends' first port, by a host's address, protocol, first published port and the number
+# of ports, which is 1 or BLOCK_PORTS.
+_Ports = dict[tuple[bytes, int, int, int], tuple[_Target, int]]
 
 
 class _Publisher(NamedTuple):
@@ -102,9 +111,11 @@ class RemotePortRuleset(Ruleset):
         source, verdict, ip, (protocol,), port = elements.unpack_key_fields(element, SETS)
         audit = int.from_bytes(verdict, sys.byteorder) == AUDITED
         idle_s = max(DENIED_S - usage.expires_s, 0)
-        for publisher in self.publishers.values():
-            if found := publisher.ports.get((ip, protocol, int.from_bytes(port, "big"))):
-                target, backend_port = found
+        called = int.from_bytes(port, "big")
+        for publisher, size in itertools.product(self.publishers.values(), (1, BLOCK_PORTS)):
+            if found := publisher.ports.get((ip, protocol, called - called % size, size)):
+                target, first = found
+                backend_port = first + called % size
                 callers = [each for each in self._callers(target.network) if each.ip == source]
                 backend = max(
                     target.backends, key=lambda each: [self._verdict(one, each, target) for one in callers]
@@ -180,9 +191,10 @@ class RemotePortRuleset(Ruleset):
         # Calls to an attached host's own address arrive on its device, and not on the bridge.
         devices = (names.bridge, names.host) if id_ in self._ctx.cluster.attachments else (names.bridge,)
         wanted = {}
-        for (called, (target, _)), device in itertools.product(ports.items(), devices):
-            name = elements.set_name_for_ip("ports", called[0])
-            wanted[self.key(name, device(target.network), *called)] = self.value(name, self._numbers[target])
+        for ((ip, protocol, port, size), (target, _)), device in itertools.product(ports.items(), devices):
+            name = elements.set_name_for_ip("ports" if size == 1 else "blocks", ip)
+            key = self.key(name, device(target.network), ip, protocol, port // size)
+            wanted[key] = self.value(name, self._numbers[target])
         self.put(id_, wanted)
 
     def _isolated_backends(
@@ -213,11 +225,16 @@ class RemotePortRuleset(Ruleset):
         found = {}
         for ip, ports in published.remote_ports(record, self._addresses, self._ctx.cluster.me):
             classes = tuple(each for each in backends if each.address_size == len(ip))
-            for port in ports.ports if classes else ():
+            port = ports.port
+            while classes and port in ports.ports:
                 backend_port = ports.target_port_of(port)
-                start = starts[bisect.bisect(starts, backend_port) - 1]
-                target = _Target(record.network, classes, ports.protocol, start)
-                found[ip, elements.PROTOCOLS[ports.protocol], port] = target, backend_port
+                run = bisect.bisect(starts, backend_port)
+                is_block = port % BLOCK_PORTS == 0 and port + BLOCK_PORTS <= ports.ports.stop
+                is_alike = is_block and run == bisect.bisect(starts, backend_port + BLOCK_PORTS - 1)
+                size = BLOCK_PORTS if is_alike else 1
+                target = _Target(record.network, classes, ports.protocol, starts[run - 1])
+                found[ip, elements.PROTOCOLS[ports.protocol], port, size] = target, backend_port
+                port += size
         return found
 
     def _put_verdicts(self, target: _Target) -> None:

@@ -10,7 +10,7 @@ table is back, and that is restored last.
 """
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import SetSpec
+from meshd.core.plan.elements import PORT_BLOCK, SetSpec
 from meshd.features.policy.nftables.chains import DENIED_MAX, DENIED_S
 from meshd.features.policy.nftables.templates import (
     ADDRESSES,
@@ -25,6 +25,9 @@ from meshd.features.policy.nftables.templates import (
 
 # The verdicts, which the rules write as 0:0 to 0:3. Of several backends' verdicts, the highest counts.
 ALLOWED, AUDITED, DROPPED, REJECTED = range(4)
+# The map ``blocks`` is like ``ports``, with one element for this many aligned ports. An interval map would
+# refuse overlapping publishers, and get slower with each host.
+BLOCK_PORTS = 256
 
 
 def _set_specs(version: int, address: str) -> dict[str, SetSpec]:
@@ -34,6 +37,7 @@ def _set_specs(version: int, address: str) -> dict[str, SetSpec]:
     )
     return {
         f"ports{version}": SetSpec("inet", (PORT, *call), (CLASS,)),
+        f"blocks{version}": SetSpec("inet", (PORT, address, PROTOCOL, PORT_BLOCK), (CLASS,)),
         f"verdicts{version}": SetSpec("inet", (address, CLASS), (CLASS,)),
         f"strangers{version}": SetSpec("inet", (CLASS,), (CLASS,)),  # the verdicts for all other callers
         f"denied{version}": denied,
@@ -53,6 +57,8 @@ _HOOK = f"""
 		ct direction reply accept
 		meta priority set iifname . ip daddr . meta l4proto . th dport map @m_ports4 goto m_judge4
 		meta priority set iifname . ip6 daddr . meta l4proto . th dport map @m_ports6 goto m_judge6
+		meta priority set iifname . ip daddr . meta l4proto . {PORT_BLOCK} map @m_blocks4 goto m_judge4
+		meta priority set iifname . ip6 daddr . meta l4proto . {PORT_BLOCK} map @m_blocks6 goto m_judge6
 	}}
 """
 

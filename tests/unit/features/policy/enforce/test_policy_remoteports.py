@@ -9,7 +9,7 @@ from meshd.core.plan import names
 from meshd.core.state.capabilities import SUPPORTED
 from meshd.core.state.rulings import Flow
 from meshd.features.endpoints.detach import detach
-from meshd.features.policy.nftables.remoteports import ALLOWED, AUDITED, DROPPED, REJECTED
+from meshd.features.policy.nftables.remoteports import ALLOWED, AUDITED, BLOCK_PORTS, DROPPED, REJECTED
 from meshd.features.services.model.records import updated_record
 from meshd.features.services.model.spec import settings_of
 from meshd.features.services.model.table import service_id
@@ -53,8 +53,9 @@ class Site(PolicySite):
     def verdict(self, caller, port, address=None):
         """Follow a call through the sets. Return None if the port is not judged."""
         elements = self.elements()
-        called = names.bridge(caller.endpoint.network), address or self.address, 6, port
-        if (target := elements.get(self.rules.key("ports4", *called))) is None:
+        called = names.bridge(caller.endpoint.network), address or self.address, 6
+        block = elements.get(self.rules.key("blocks4", *called, port // BLOCK_PORTS))
+        if (target := elements.get(self.rules.key("ports4", *called, port), block)) is None:
             return None
         key = self.rules.key("verdicts4", caller.endpoint.ips[0], int.from_bytes(target, sys.byteorder))
         return int.from_bytes(elements[key], sys.byteorder)
@@ -150,8 +151,9 @@ async def test_ports_of_a_range_share_their_verdicts_unless_a_rule_tells_them_ap
     await site.isolate(select="media")
     assert site.verdict(site.web, 21500) == DROPPED
     await site.allow("web", "media", "1400-1500")
-    verdicts = [site.verdict(site.web, port) for port in (21000, 21399, 21400, 21500, 21501, 21999)]
-    assert verdicts == [DROPPED, DROPPED, ALLOWED, ALLOWED, DROPPED, DROPPED]
+    verdicts = [site.verdict(site.web, port) for port in range(20999, 22001)]
+    assert verdicts == [None, *[DROPPED] * 400, *[ALLOWED] * 101, *[DROPPED] * 499, None]
+    assert sum(each.set == "blocks4" for each in site.elements()) == 1  # ports 21504 to 21759
     assert sum(each.set == "verdicts4" for each in site.elements()) == 2 * 3  # callers and runs of ports
 
 
