@@ -82,8 +82,9 @@ def test_a_cluster_is_upgraded_host_by_host(lab: Lab, old: Path) -> None:
     together(one, two, three, five)
 
     # It expels with a roll, and names the hosts that do not enforce it. They follow the new key and go on
-    # working.
-    done = one.meshctl("expel", "host5")
+    # working, but are too old to confirm that.
+    assert "no confirmation from host2, host3" in one.meshctl("expel", "host5").stderr
+    done = one.meshctl("expel", "host5", "--offline", "host2", "--offline", "host3")
     assert re.search("warning: not upgraded: host2, ?host3;", done.stderr), done.stderr
     together(one, two, three)
     five.stop()
