@@ -233,8 +233,9 @@ class OwnAddressWatch:
             self._announce_address(advertised_address(cluster.settings, self._bound))
             # Build this host's record in the kernel thread, because it may have to summarise thousands of
             # routes.
-            facts = await in_kernel_thread(host_facts, cluster, underlay)
-            cluster.private_lan = await in_kernel_thread(private_lan, cluster.settings, underlay)
+            facts, cluster.private_lan = await in_kernel_thread(
+                lambda: (host_facts(cluster, underlay), private_lan(cluster.settings, underlay))
+            )
             await self._own_record.publish(facts)
             cluster.gossip.set_underlay_mtu(underlay.mtu)
             self._offload.devices, cluster.forwarding = await in_kernel_thread(
