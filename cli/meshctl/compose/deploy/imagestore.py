@@ -14,7 +14,7 @@ from pathlib import Path
 from meshctl import dockercli
 from meshctl.compose.deploy.dockerprocess import DockerProcess
 from meshctl.compose.deploy.imageplan import UNCHANGED, Image, Inventory
-from meshctl.compose.model.project import inspect
+from meshctl.compose.model.project import image_digest, inspect
 from meshctl.compose.remote.session import Session, operation
 from meshctl.errors import Failed
 from meshctl.listing import Record
@@ -22,18 +22,6 @@ from meshctl.report import note
 
 CHUNK_BYTES = 2 << 20
 UNPACK_ERROR = "Error unpacking image"
-# The settings of an image that all versions of Docker report, apart from its labels.
-SETTINGS = (
-    "Cmd",
-    "Entrypoint",
-    "Env",
-    "ExposedPorts",
-    "Healthcheck",
-    "StopSignal",
-    "User",
-    "Volumes",
-    "WorkingDir",
-)
 
 _loaders: dict[str, DockerProcess] = {}  # the running `docker load`, by image
 
@@ -62,10 +50,8 @@ def _find_image(name: str) -> Image | None:
 
 
 def _describe_image(found: Record) -> Image:
-    config = found.get("Config") or {}
-    content = [found["RootFS"].get("Layers"), *(config.get(key) or None for key in (*SETTINGS, "Labels"))]
     return Image(
-        digest=hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest(),
+        digest=image_digest(found),
         architecture=found["Architecture"],
         created=datetime.fromisoformat(found["Created"]).timestamp() if found.get("Created") else 0,
         is_local=_is_local(found),

@@ -25,7 +25,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 GREETING = "meshd-worker-protocol-"
 # Only equal protocols work together. `make check` fails if an operation's signature changes and this number
 # does not (tests/offered/worker.py). Also raise it if a call keeps its signature but changes its meaning.
-PROTOCOL = "3"
+PROTOCOL = "4"
 ITEM, RESULT, ERROR, HEARTBEAT = "item", "result", "error", "heartbeat"
 HEARTBEAT_S = 5.0
 LENGTH = struct.Struct("!I")
