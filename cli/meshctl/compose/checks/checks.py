@@ -83,7 +83,7 @@ def make_plan(
         each.is_declared = each.source in declared
         if (each.source in per_host) + (each.source in copies) + each.is_declared > 1:
             raise data.refusal(f"the placement gives {each.name} two classes", "name it in only one list")
-        if each.source in copies and each.kind != "folder":
+        if each.source in copies and each.kind != "folder" and (each.written_at or not each.is_bound):
             raise data.refusal(f"the {each} cannot be copied", "remove it from `copy` in the placement")
     plan = Plan(
         me,

@@ -24,7 +24,8 @@ def location_constraints(plan: Plan) -> Iterator[ColocationConstraint]:
     for store in plan.stores:
         holders = store.holders(before)
         placed = plan.hosts_of(store)
-        if str(store.path) in plan.incoming and not store.written_at and holders <= placed:
+        is_copied = str(store.path) in plan.incoming and not store.written_at
+        if is_copied and (holders <= placed or (store.is_bound and not store.recorded(before))):
             continue  # it has become configuration, and inputcopies.py compares it with the holders' copies
         is_recorded = bool(store.recorded(before))
         if store.is_per_service and len(placed) > 1:

@@ -84,6 +84,8 @@ def describe(classes: Mapping[str, str]) -> list[str]:
 def named_paths(project: Project, names: Collection[str]) -> list[Path]:
     """Return the files and folders in one of the placement's lists."""
     paths = {*names} - project.volumes.keys() - project.networks.keys()
+    bound = (each for each in data.declared_mounts(project) if each.is_bound and not each.written_at)
+    paths.update(str(each.path) for each in bound if each.name in names or each.source in names)
     return [Path(os.path.normpath(project.folder / name)) for name in paths]
 
 
