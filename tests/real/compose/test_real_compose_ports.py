@@ -77,6 +77,55 @@ def test_ports_open_on_the_services_hosts_and_on_those_that_the_placement_adds(f
     assert_open_only_on(folders, ["host1", "host3"])
 
 
+def service_addresses(folder):
+    services = json.loads(folder("meshctl service ls --json 2>/dev/null"))
+    return [each["ips"] for each in services if each["project"] == folder.project]
+
+
+@pytest.mark.also_docker26
+def test_a_service_that_goes_back_to_one_host_keeps_its_address_and_loses_no_request(first, folders):
+    place([first], web=BOTH)
+    first(UP)
+    (address,) = service_addresses(first)
+    with never_failing(folders[2], first.host.address):
+        place([first], web="host1")
+        first(UP)
+        assert_open_only_on(folders, ["host1"])
+        running = first.containers()
+        first(f"{UP} && meshctl compose up")
+        assert first.containers() == running
+        first("meshctl compose rollback 1")
+        assert_open_only_on(folders, BOTH)
+        first("meshctl compose rollback 2")
+    place([first], web=BOTH)
+    first(UP)
+    place([first], web="host3")
+    first(UP)
+    assert_open_only_on(folders, ["host3"])
+    assert service_addresses(first) == [address]
+
+    first(f"meshctl compose down --all && {UP}")
+    assert service_addresses(first) == []
+
+
+def test_the_last_replica_keeps_a_port_that_only_the_placement_named(first, folders):
+    write_project(first)
+    place([first], web="host1")
+    first(UP)
+    place([first], 'balance.web = "80"', web=BOTH)
+    first(UP)
+    (address,) = service_addresses(first)
+    first("meshctl compose rollback 1")
+    running = first.containers()
+    first(UP)
+    assert first.containers() == running
+    first.inside("web", fetch(address[0], 80))
+
+    place([first], "balance.web = false", web="host1")
+    first(UP)
+    wait_for("the service is removed", SOON_S, lambda: not service_addresses(first))
+
+
 def test_the_last_replica_is_not_interrupted_only_to_name_a_new_host(first, folders):
     place([first], "balance.web = true", web="host1")
     first(UP)

@@ -101,6 +101,9 @@ def make_plan(
         prepared,
         is_rollback=options.skip_jobs,
         dropped=dropped,
+        balanced={
+            one["name"]: one["ports"] for one in client.get("services") if one["project"] == project.name
+        },
     )
     if both := plan.copied & plan.abandoned:
         raise Failed(f"--copied and --abandon both name {format_names(both)}", "choose one", unchanged=True)

@@ -1,6 +1,7 @@
 """Derives the label meshd.service for a Compose service with replicas on several hosts. No I/O."""
 
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from meshctl.listing import Record
@@ -17,19 +18,20 @@ class BalancingChanges(NamedTuple):
 
 
 def derive_balancing_changes(
-    config: Record, image: Record, given: str, *, publish: bool
+    config: Record, image: Record, given: str, *, publish: bool, former: Sequence[str] = ()
 ) -> BalancingChanges | None:
     """Complete the words that the placement has ``given``. Return None if no port is known.
 
     ``config`` is the Compose service, and ``image`` its image's configuration. With ``publish``, the meshd
     service takes over the published ports, so that they stay open while a replica is replaced.
+    The ``former`` ports are kept, after the declared ones.
     """
     words = [*filter(_parse_port_range, given.split())]
     kept = []
     entries = config.get("ports", ())
     declared = [f"{each['target']}/{each.get('protocol', 'tcp')}" for each in entries]
     exposed = sorted(image.get("ExposedPorts") or (), key=lambda text: (len(text), text))
-    for text in (*declared, *map(str, config.get("expose", ())), *exposed):
+    for text in (*declared, *map(str, config.get("expose", ())), *exposed, *former):
         if not any(_parse_port_range(text) & _parse_port_range(word) for word in words):
             words.append(text if "/" in text else f"{text}/tcp")
     ports = [port for word in words for port in _parse_port_range(word)]

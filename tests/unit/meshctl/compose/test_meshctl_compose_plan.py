@@ -499,3 +499,12 @@ def test_a_reader_may_drop_its_mount():
 def test_a_database_is_not_scaled_on_its_volume():
     with pytest.raises(Failed, match="2 containers that write"):
         make({"b": mounting("rows") | {"scale": 2}}, ON_HOST2, host2=having("shop_rows"))
+
+
+def test_the_last_replica_stays_balanced_unless_it_is_a_job_or_the_placement_declines():
+    services = {"Api": {}, "new": {}, "job": {}, "web": {"depends_on": {"job": {"condition": COMPLETED}}}}
+    plan = make(services, {})._replace(
+        placement=Placement("host1", balance={"web": False}),
+        balanced={name: ["80/tcp"] for name in ("api", "job", "web")},
+    )
+    assert [*filter(plan.wants_balancing, services)] == ["Api"]

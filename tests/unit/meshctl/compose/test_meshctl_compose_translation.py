@@ -111,6 +111,16 @@ def test_replicas_are_balanced_on_their_declared_ports(config, image, given, mea
     assert derived.ports == []
 
 
+@pytest.mark.parametrize(
+    ("declared", "meant"),
+    [([], "81 80 check=tcp"), (["80"], "80 81 check=tcp"), (["9"], "9 81 80 check=tcp")],
+)
+def test_former_ports_follow_the_declared_ones(declared, meant):
+    former = ["81", "80/tcp"]
+    derived = balance.derive_balancing_changes({"expose": declared}, {}, "", publish=True, former=former)
+    assert labelspec.parse(derived.label, "web") == labelspec.parse(meant, "web")
+
+
 @pytest.mark.parametrize("entry", [{}, {"published": "8000-8010"}, {"published": "81", "mode": "host"}])
 def test_docker_keeps_a_port_that_is_random_or_for_one_host(entry):
     ports = [{"target": 80} | entry]
