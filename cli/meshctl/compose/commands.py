@@ -13,7 +13,7 @@ from meshctl.compose import execute, logs, ps
 from meshctl.compose.checks import checks, mountclasses, renames
 from meshctl.compose.deploy import conflicts, fetching, images, rollback, snapshots, steps
 from meshctl.compose.deploy.deployment import Deployment, take_down
-from meshctl.compose.files import inputmounts, inputs, override
+from meshctl.compose.files import inputmounts, inputs, override, references
 from meshctl.compose.files.selection import Selection, host_name, project_options
 from meshctl.compose.local import dryrun, interrupts, locations, lock, teardown
 from meshctl.compose.local.rollout import Rollout
@@ -238,7 +238,8 @@ def _check_revision(client: Client, me: str, now: hosts.Source, given: Selection
     if recent := snapshots.recent_sources(name):
         now = now._replace(variables=inputs.find_variables(now.command, hosts.user_environment()))
         for number, last in recent.items():
-            conflicts.check_settings(number, last, now, given, options.unset)
+            needed = last._replace(variables=references.unmatched(now.command, last.variables))
+            conflicts.check_settings(number, needed, now, given, options.unset)
 
 
 def _describe_result(project: str, host: str, services: list[str]) -> str:

@@ -88,7 +88,9 @@ def check_deletions(
 ) -> None:
     """Raise Failed if a secret or a file that the project still names is ``gone`` from the origin."""
     overrides = {str(Path(inputs.folder, each)) for each in override.OVERRIDES}
-    lost = (gone & (base.secrets | inputs.missing | overrides)) | (inputs.missing & base.files().keys())
+    added = {digest for path, digest in inputs.digests().items() if path not in base.digests}
+    secrets = {path for path in base.secrets if base.digests.get(path) not in added}  # the others are renamed
+    lost = (gone & (secrets | inputs.missing | overrides)) | (inputs.missing & base.files().keys())
     # The other hosts would go on using their copies of a mount.
     mounts = lost & inputs.missing & {os.path.normpath(Path(inputs.folder, each)) for each in inputs.classes}
     if names := unconfirmed(mounts, inputs.folder, ()) or unconfirmed(lost, inputs.folder, overwrite):

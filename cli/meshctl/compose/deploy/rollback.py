@@ -11,7 +11,7 @@ import msgspec
 from meshctl.compose.deploy import conflicts, snapshots
 from meshctl.compose.deploy.snapshots import Snapshot
 from meshctl.compose.files import history, inputcopies, inputfiles, inputmounts, manifest
-from meshctl.compose.files.inputs import Inputs, add_mount
+from meshctl.compose.files.inputs import PEM, Inputs, add_mount
 from meshctl.compose.files.selection import Selection
 from meshctl.compose.local import lock
 from meshctl.compose.model import placement, revision
@@ -22,8 +22,6 @@ from meshctl.compose.remote import hosts
 from meshctl.compose.remote.hosts import Group, Source
 from meshctl.compose.remote.session import Session, operation
 from meshctl.report import note, warn
-
-PEM = b"-----BEGIN "  # starts a certificate or key
 
 
 class Choice(NamedTuple):
@@ -165,7 +163,7 @@ def _keep_files(snapshot: Snapshot, choice: Choice, latest: Revision, fetched: C
     copied = msgspec.structs.replace(source.placement, copy=(*inputs.mounts,))
     for mount in inputmounts.find(source.project, copied):
         path = str(mount.path)
-        now = Inputs(inputs.folder)
+        now = Inputs(inputs.folder, team_gid=inputs.team_gid)
         if path in inputs.mounts:
             add_mount(now, mount)
         changed = {key: now.files[key] for key, digest in now.digests().items() if digest != before.get(key)}

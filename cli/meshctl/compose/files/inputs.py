@@ -18,6 +18,8 @@ from meshctl.compose.model.placement import FILE, Placement
 from meshctl.compose.model.project import Compose, Project
 from meshctl.errors import os_error_text
 
+PEM = b"-----BEGIN "  # starts a certificate or key
+
 
 class Placeholder(msgspec.Struct):
     """An empty file or folder that the user has prepared for services to write to."""
@@ -34,13 +36,14 @@ class Inputs(msgspec.Struct):
     files: dict[str, Entry] = {}
     mounts: dict[str, set[str]] = {}  # the services of each copied mount, by its source
     compose_reads: set[str] = set()  # those of the files that Compose or meshctl itself reads
-    secrets: set[str] = set()  # environment files, secrets, and mounted files that not all users can read
+    secrets: set[str] = set()  # environment files, secrets, and private mounted files
     missing: set[str] = set()  # files and mounts that the project names, and that the origin lacks
     forbidden: set[str] = set()  # files that Compose loads by default, and that the origin lacks
     mirrored: set[str] = set()  # at and below these paths, the origin has nothing but ``files``
     per_host: set[str] = set()  # the exceptions to ``mirrored``
     placeholders: dict[str, Placeholder] = {}
     undeclared: dict[str, str] = {}  # the digests of the writable files that may later be named in `copy`
+    team_gid: int | None = None  # the Compose file's group, if only that may read it, as with umask 027
 
     def paths(self) -> frozenset[str]:
         """Return the files and mounted folders that each host has after the installation."""
@@ -81,6 +84,10 @@ def collect(
     inputs.per_host = {*map(str, inputmounts.named_paths(project, placement.per_host))}
     try:
         _add_compose_files(inputs, command, project, variables)
+        main = (project.folder / command.files[0]).stat()
+        inputs.team_gid = (
+            main.st_gid if main.st_mode & (stat.S_IRGRP | stat.S_IROTH) == stat.S_IRGRP else None
+        )
         for mount in inputmounts.find(project, placement):
             add_mount(inputs, mount)
         _add_writable_mounts(inputs, project, placement)
@@ -111,7 +118,8 @@ def _add_compose_files(
             if path in named.env_files or path.name == ".env":
                 inputs.secrets.add(real)
             continue
-        inputs.missing.add(str(path))
+        if path in named.files or path != folder / ".env":  # --env-file takes the place of .env
+            inputs.missing.add(str(path))
         if path.name == ".env" and folder in path.parents:
             inputs.forbidden.add(str(path))
         else:
@@ -147,7 +155,8 @@ def add_mount(inputs: Inputs, mount: InputMount) -> None:
         entry = _add_entry(inputs, path)
         entry.is_mounted = True
         entry.is_rewritable |= bool(mount.store.written_at)
-        if not entry.is_folder and not entry.mode & stat.S_IROTH:
+        is_ordinary = entry.mode & stat.S_IRGRP and entry.gid == inputs.team_gid and PEM not in entry.content
+        if not (entry.is_folder or entry.mode & stat.S_IROTH or is_ordinary):
             inputs.secrets.add(str(path))
 
 
