@@ -23,7 +23,7 @@ from click.testing import CliRunner
 from meshctl.compose import commands  # noqa: F401 - it registers the operations
 from meshctl.compose.deploy import imagestore
 from meshctl.compose.files import override
-from meshctl.compose.local import interrupts, lock
+from meshctl.compose.local import containerview, interrupts, lock
 from meshctl.compose.model import project, survey
 from meshctl.compose.remote import connection, hosts, session, ssh
 from meshctl.errors import CommandError, Failed
@@ -276,10 +276,6 @@ class Site:
         imagestore._loaders = process.loaders
 
     def run_program(self, argv, *, cwd=None, **options):
-        if argv[0] == "stat":  # it asks when a file was created: only a mounted one counts as old
-            mounted = (each.path(name) for each in self.current.docker.containers for name in each.mounts)
-            is_old = not argv[-1].exists() or any(map(argv[-1].samefile, mounted))
-            return subprocess.CompletedProcess(argv, 0, str(0 if is_old else time.time()), "")
         try:
             output = self.current.docker.run(argv[argv.index("docker") + 1 :], cwd, options.get("input"))
         except DockerError as error:
@@ -290,6 +286,10 @@ class Site:
         done = self.run_program(argv, **options)
         sys.stderr.write(done.stderr and f"{done.stderr}\n")
         return done.returncode
+
+    def _open_paths(self, container, _paths):
+        (found,) = (each for each in self.current.docker.containers if each.id == container["Id"])
+        return contextlib.nullcontext(found.view())
 
     def _sleep(self, seconds):
         self._clock += seconds
@@ -309,6 +309,7 @@ class Site:
             (override, "STATE", self.disk / "state"),
             (lock, "FOLDER", self.disk / "run"),
             (imagestore, "_loaders", {}),
+            (containerview, "open_paths", self._open_paths),
             (interrupts, "treat_signals_as_ctrl_c", lambda: None),
             (project, "_find_compose_command", lambda: ["docker", "compose"]),
             (subprocess, "run", self.run_program),

@@ -48,10 +48,11 @@ class Container:
     folder: Path
     config: dict
     image: Image
-    secrets: list  # their files
+    secrets: dict  # their files, by path in the container
     id: str = field(default_factory=lambda: f"{next(numbers):012x}")
     state: str = "created"
     started_at: str = "0001-01-01T00:00:00Z"
+    finished_at: str = "0001-01-01T00:00:00Z"
     started_with: dict = field(default_factory=dict)  # the result of ``inputs`` at that time
     mounts: dict = field(default_factory=dict)  # file descriptors, by path in the project's folder
 
@@ -59,11 +60,14 @@ class Container:
     def name(self):
         return f"{self.project}-{self.service}-1"
 
+    @property
+    def sources(self):
+        """The host's path of each mount, by its path in the container."""
+        return self.secrets | {each["target"]: each["source"] for each in self.config.get("volumes", ())}
+
     def start(self):
         self.stop()
-        for source in map(
-            Path, (*self.secrets, *(each["source"] for each in self.config.get("volumes", ())))
-        ):
+        for source in map(Path, self.sources.values()):
             if not source.exists():
                 source.mkdir(parents=True)
             self.mounts[str(source.relative_to(self.folder))] = os.open(source, os.O_RDONLY)
@@ -75,12 +79,22 @@ class Container:
         self.state = "exited" if crashes else "running"
 
     def stop(self):
+        if self.state != "created":
+            self.finished_at = datetime.now(UTC).isoformat()
         self.state = "exited"
         while self.mounts:
             os.close(self.mounts.popitem()[1])
 
     def path(self, mount):
         return Path(f"/proc/self/fd/{self.mounts[mount]}")
+
+    def view(self):
+        """Return the mounts by their paths in the container, or None if it does not run."""
+        if self.state != "running":
+            return None
+        return {
+            target: self.path(os.path.relpath(source, self.folder)) for target, source in self.sources.items()
+        }
 
     def inputs(self):
         """Return the files that the container sees now. Its variables count as .env."""
@@ -104,9 +118,21 @@ class Container:
             "Id": self.id,
             "Image": self.image.id,
             "Created": self.started_at,
-            "Config": {"Image": self.config["image"], "Labels": labels | self.config.get("labels", {})},
-            "State": {"Status": self.state, "Running": self.state == "running", "StartedAt": self.started_at},
-            "Mounts": [{"Destination": each["target"]} for each in self.config.get("volumes", ())],
+            "Config": {
+                "Image": self.config["image"],
+                "Labels": labels | self.config.get("labels", {}),
+                "Env": [f"{name}={value}" for name, value in self.config.get("environment", {}).items()],
+            },
+            "State": {
+                "Status": self.state,
+                "Running": self.state == "running",
+                "StartedAt": self.started_at,
+                "FinishedAt": self.finished_at,
+            },
+            "Mounts": [
+                {"Destination": each["target"], "Source": each["source"], "RW": not each["read_only"]}
+                for each in self.config.get("volumes", ())
+            ],
             "HostConfig": {"PortBindings": None},
             "NetworkSettings": {"Networks": {}},
         }
@@ -276,7 +302,8 @@ class Docker:
             case "up":
                 for name in names:
                     config = {"image": f"{model['name']}-{name}"} | model["services"][name]
-                    secrets = [model["secrets"][each["source"]]["file"] for each in config.get("secrets", ())]
+                    used = [each["source"] for each in config.get("secrets", ())]
+                    secrets = {f"/run/secrets/{each}": model["secrets"][each]["file"] for each in used}
                     new = Container(model["name"], name, folder, config, self.find(config["image"]), secrets)
                     self._up(own.get(name), new, options)
             case _:
@@ -284,11 +311,10 @@ class Docker:
         return ""
 
     def _up(self, old, new, options):
-        assert "--dry-run" not in options
         is_changed = old and (
             (old.config, old.image) != (new.config, new.image) or "--force-recreate" in options
         )
-        if not all(map(os.path.exists, new.secrets)):
+        if not all(map(os.path.exists, new.secrets.values())):
             raise DockerError("bind source path does not exist")
         if is_changed and "--no-recreate" not in options:
             old.stop()

@@ -9,14 +9,17 @@ from typing import NamedTuple
 from meshctl import dockercli
 from meshctl.compose.checks import checks, mountclasses, renames
 from meshctl.compose.deploy import snapshots
-from meshctl.compose.files import inputcopies, inputedits, inputs, override
+from meshctl.compose.files import inputcopies, inputedits, inputs, mountdigests, override
 from meshctl.compose.files.inputedits import Edits
 from meshctl.compose.files.inputs import Inputs
+from meshctl.compose.files.mountdigests import Trees
 from meshctl.compose.local import dryrun, lock, teardown
+from meshctl.compose.local.readback import Comparison
 from meshctl.compose.local.rollout import Rollout
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import UpOptions, plan_load_balancing
 from meshctl.compose.model.project import Compose
+from meshctl.compose.model.revision import Digests
 from meshctl.compose.remote.session import Session, operation
 from meshctl.errors import Failed
 from meshctl.listing import Record
@@ -154,10 +157,22 @@ def _variable_settings(config: Record) -> tuple[object, ...]:
 
 
 @operation
-def prepare_host(session: Session, remembered: Record) -> None:
-    """Create the networks and the generated files."""
+def digest_mounts(session: Session) -> dict[str, Trees]:
+    """Digest the files that each service must see, as they are on this host."""
+    return mountdigests.by_service(session.command, session.project, session.placement, session.inputs.mounts)
+
+
+@operation
+def prepare_host(session: Session, remembered: Record, images: Digests, files: dict[str, Trees]) -> None:
+    """Create the networks and the generated files, and note what the containers must have."""
     dockercli.print_dns_setup_note(session.client)
-    session.rollout.prepare(remembered)
+    session.rollout.prepare(remembered, Comparison(session.plan, images, files))
+
+
+@operation
+def verify_containers(session: Session) -> None:
+    """Raise Failed if one of this host's containers differs from the project or the origin's files."""
+    session.rollout.verify()
 
 
 @operation
@@ -170,7 +185,7 @@ def prepare_to_leave(session: Session, remembered: Record) -> None:
 @operation
 def reset_jobs(session: Session, jobs: set[str]) -> None:
     """Replace the containers of changed jobs, but do not run them."""
-    session.rollout.create(jobs)
+    session.rollout.reset(jobs)
 
 
 @operation

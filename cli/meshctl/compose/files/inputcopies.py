@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from meshctl.compose.files import inputedits, inputfiles, inputmounts, manifest, override, stalemounts
+from meshctl.compose.files import inputedits, inputfiles, inputmounts, manifest, override
 from meshctl.compose.files.inputfiles import Entry
 from meshctl.compose.files.inputmounts import is_within
 from meshctl.compose.files.inputs import Inputs
@@ -79,7 +79,6 @@ def install(inputs: Inputs, plan: Plan, expendable: inputedits.Edits, *, is_sour
     for change in changes:
         if change.discards_edit and (str(change.path), _digest(change.present)) not in expendable:
             raise Failed(f"{change.name} was edited during the deployment; no container was changed")
-    stalemounts.mark(plan, affected_services(inputs, changes))
     apply(plan.project.name, changes)
     for key, placeholder in inputs.placeholders.items():
         if not placeholder.users.isdisjoint(plan.starting()) and not os.path.lexists(key):

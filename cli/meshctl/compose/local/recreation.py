@@ -8,7 +8,8 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import NamedTuple
 
-from meshctl.compose.files import inputdigests, override, stalemounts
+from meshctl.compose.files import inputdigests, override
+from meshctl.compose.local import readback
 from meshctl.compose.model import balance, plan
 from meshctl.compose.model.balance import BalancingChanges
 from meshctl.compose.model.project import Compose, Project, inspect
@@ -53,8 +54,8 @@ def find_changes(
     """
     containers = {name: made.inspect_containers(name) for name in made.local()}
     digests = inputdigests.for_texts(made, texts)
-    replaced = stalemounts.find(made)
-    hashes = _settings_hashes(made, balanced, containers)
+    restarted = readback.find_restarted(made)
+    hashes = _settings_hashes(made, override.part(made, balanced), containers)
 
     def reasons(name: str, container: Record) -> Iterator[Reason]:
         labels = container["Config"]["Labels"]
@@ -64,8 +65,6 @@ def find_changes(
             yield Reason("Docker's network is replaced")
         if name in known:
             yield known[name]
-        if name in replaced:
-            yield Reason("a mounted file or folder was replaced")
         if digests.get(name) != labels.get(inputdigests.LABEL):  # only root can read all files
             yield _have_changed("its configs, secrets or mounted files", is_uncertain=bool(os.geteuid()))
         if name in balanced and balanced[name].label != labels.get(balance.LABEL):
@@ -76,8 +75,10 @@ def find_changes(
             has_ids = "volumes_from" in made.project.services[name] or made.project.mounted_images(name)
             is_uncertain = not hashes or bool(has_ids)
             yield _have_changed("its settings", is_uncertain=is_uncertain)
-        if _lacks_volume_or_network(made.project, name, container):  # Compose 2.26 does not
-            yield Reason("Compose may attach another volume or network", is_uncertain=True)
+        if name in restarted:
+            yield Reason(readback.RESTARTED)
+        for each in readback.Comparison(made).attachments(name, container):
+            yield Reason(f"it has {each}")
 
     found = {
         name: [why for each in containers[name] for why in reasons(name, each)] for name in made.starting()
@@ -130,9 +131,27 @@ def _shared_services(config: Record) -> set[str]:
     return names | {each.partition(":")[0] for each in config.get("volumes_from", ())}
 
 
-def _settings_hashes(
-    made: plan.Plan, balanced: Mapping[str, BalancingChanges], containers: Mapping[str, list[Record]]
-) -> dict[str, str]:
+def find_outdated(made: plan.Plan, part: str, services: set[str], present: list[Record]) -> set[str]:
+    """Return the services of which Compose will replace or remove one of the ``present`` containers."""
+    project = made.project
+    names = services.union(*(_shared_services(project.services[name]) for name in services))
+    containers = {
+        name: [
+            *filter(None, (inspect("container", each["id"]) for each in present if each["service"] == name))
+        ]
+        for name in names
+    }
+    hashes = _settings_hashes(made, part, containers)
+
+    def is_outdated(name: str) -> bool:
+        wanted = (hashes.get(name), inspect("image", project.image(name)).get("Id"))
+        found = [(each["Config"]["Labels"].get(HASH), each["Image"]) for each in containers[name]]
+        return len(found) > project.scale(name) or any(each != wanted for each in found)
+
+    return {*filter(is_outdated, services)}
+
+
+def _settings_hashes(made: plan.Plan, part: str, containers: Mapping[str, list[Record]]) -> dict[str, str]:
     """Have this host's Compose hash the resolved services, without reading files. Return {} if it fails."""
     project = made.project
     services = copy.deepcopy(project.services)
@@ -141,7 +160,7 @@ def _settings_hashes(
     for name in ids:
         config = services[name]
         if digest := containers[name][0]["Config"]["Labels"].get(inputdigests.LABEL):
-            config.setdefault("labels", {})[inputdigests.LABEL] = digest  # it is compared separately
+            config.setdefault("labels", {})[inputdigests.LABEL] = digest  # unless the part has one
         # `up` replaces the names of services with the ids of their containers before it takes the hash.
         config |= {key: modes[config[key]] for key in NAMESPACES if config.get(key) in modes}
         if sources := config.get("volumes_from"):
@@ -150,7 +169,7 @@ def _settings_hashes(
             if isinstance(each.get("mode"), str):  # Compose 2.26 would read 2.40's "0440" as a decimal number
                 each["mode"] = int(each["mode"], 8)
     model = {key: getattr(project, key) for key in override.SECTIONS} | {"services": services}
-    text = f"{json.dumps(model, ensure_ascii=False)}\n---\n{override.part(made, balanced)}"
+    text = f"{json.dumps(model, ensure_ascii=False)}\n---\n{part}"
     command = Compose(Path("/"), ("-",), project.name, ("/dev/null",), ("*",))
     try:
         return dict(
@@ -158,16 +177,6 @@ def _settings_hashes(
         )
     except Failed:  # it cannot read some of its own output, such as memswap_limit: "-1"
         return {}
-
-
-def _lacks_volume_or_network(project: Project, name: str, container: Record) -> bool:
-    """Return whether a volume or network has a new name, which Compose's hash does not cover."""
-    config = project.services[name]
-    keys = (each.get("source") for each in config.get("volumes", ()) if each["type"] == "volume")
-    wanted = {project.volumes[key]["name"] for key in keys if key}
-    wanted |= {project.networks[key]["name"] for key in config.get("networks", ())}
-    present = {each.get("Name") for each in container["Mounts"]}
-    return not wanted <= present.union(container["NetworkSettings"]["Networks"])
 
 
 def image_changes(made: plan.Plan, options: plan.UpOptions) -> Iterator[tuple[str, Reason]]:

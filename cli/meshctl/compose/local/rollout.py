@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from meshctl.client import Client
-from meshctl.compose.files import override, stalemounts
-from meshctl.compose.local import interrupts, locations, retiring, takeover, waiting
+from meshctl.compose.files import override
+from meshctl.compose.local import interrupts, locations, readback, recreation, retiring, takeover, waiting
 from meshctl.compose.local.waiting import ELSEWHERE, Waiter
 from meshctl.compose.model import balance, survey
 from meshctl.compose.model.placement import format_names
@@ -25,6 +25,10 @@ NOT_READY = (
     'under [balance] in the placement, SERVICE = "PORT" chooses the port to check, and SERVICE = false is '
     "for a service that does not listen"
 )
+MISMATCH = (
+    "if a file was edited during the deployment, repeat the command; if a program keeps changing a mount, or "
+    "each host has its own, name it in the placement's `data` or `per_host`"
+)
 
 
 @dataclass
@@ -38,9 +42,9 @@ class Rollout:
     check_files: Callable[[], None] = lambda: None  # raises Failed if Compose must not use the files any more
     balanced: dict[str, str] = field(default_factory=dict)  # the label meshd.service, by service
     _generated: dict[str, str] = field(default_factory=dict)  # those of the labels that `up` has written
-    _stale: set[str] = field(
-        default_factory=set
-    )  # the services whose containers mount a replaced file or folder
+    _part: str = ""  # the generated override file
+    _restarted: set[str] = field(default_factory=set)  # see ``readback.find_restarted``
+    _comparison: readback.Comparison = field(init=False)
     _retiring: list[Record] = field(default_factory=list)  # the containers that have yet to be removed
 
     @property
@@ -65,7 +69,7 @@ class Rollout:
     def run(self, remembered: Record) -> None:
         """Start this host's part on its own. Later commands use the ``remembered`` options. Raises Failed."""
         plan = self.plan
-        self.prepare(remembered)
+        self.prepare(remembered, readback.Comparison(plan))
         # Replicas serve until their successors do. Other containers go first, to free their addresses.
         self.retire([name for name in plan.project.services if not plan.wants_balancing(name)])
         self.start_in_order(plan.starting(), set())
@@ -79,7 +83,7 @@ class Rollout:
         elif not takeover.unmigrated_hosts(self.client, plan):
             self._wait_until_balanced(plan.starting(), healthy=False)
 
-    def prepare(self, remembered: Record) -> None:
+    def prepare(self, remembered: Record, comparison: readback.Comparison) -> None:
         """Record the data, create the networks and write the generated files. Raises Failed."""
         plan = self.plan
         takeover.check_swarm_released_data(plan)
@@ -88,10 +92,11 @@ class Rollout:
         for name, config in plan.project.services.items():
             if label := labels[name].label if name in labels else config.get("labels", {}).get(balance.LABEL):
                 self.balanced[name] = label
-        part = override.part(plan, labels, self.original)
+        part = self._part = override.part(plan, labels, self.original)
         with self._with_temporary_override(part) as draft:
             draft.config()  # any error shows before a container is stopped
-        self._stale = stalemounts.find(plan)
+        self._comparison = comparison
+        self._restarted = readback.find_restarted(plan)
         locations.record_plan(self.client, plan)
         stopped = takeover.set_up_networks(self.client, self.original, plan, self.timeout)
         override.write_override_files(self.original, remembered, plan.project.name, part)
@@ -110,9 +115,18 @@ class Rollout:
             override.write_part(self.original, remembered, plan.project.name, override.part(plan, {}))
         self._retiring = plan.retiring()
 
-    def create(self, services: Collection[str]) -> None:
-        """Create or update the containers of services without starting them."""
-        self.compose.run(*self._up, "--no-start", *services)
+    def reset(self, jobs: Collection[str]) -> None:
+        """Create or update the containers of jobs without starting them."""
+        self._create(jobs, self._find_forced([each for each in self.containers() if each["service"] in jobs]))
+
+    def verify(self) -> None:
+        """Raise Failed unless each of this host's services has containers that match the project."""
+        plan = self.plan
+        containers = [each for each in self.containers() if each["service"] in plan.starting()]
+        missing = {*filter(plan.project.scale, plan.starting())} - {each["service"] for each in containers}
+        if missing:
+            raise Failed(f"{format_names(missing)} has no container any more", "repeat the command")
+        self._require_match(containers)
 
     def make_room(self, services: Collection[str]) -> None:
         """Remove the old containers that would keep services from starting."""
@@ -258,7 +272,8 @@ class Rollout:
     def _start_services(self, names: list[str], now: Survey, updated: set[str]) -> set[str]:
         """Start or update services whose dependencies are met. Return those that were restarted."""
         plan = self.plan
-        live = [each for name in names for each in now.containers(plan.me, name) if each["state"] in LIVE]
+        before = [each for name in names for each in now.containers(plan.me, name)]
+        live = [each for each in before if each["state"] in LIVE]
         restarted = {
             each["service"]
             for each in live
@@ -267,13 +282,11 @@ class Rollout:
                 for other, how in self._awaited_dependencies(each["service"]).items()
             )
         }
-        forced = {*names} & self._stale.union(self.options.recreate)
+        forced = self._find_forced(before)
         replicas = [each for each in live if not self.options.no_drain and self._has_other_replicas(each)]
-        if replicas:
-            changing = self._changing_containers(names, replicas)
-            replicas = [
-                each for each in replicas if each in changing or each["service"] in restarted | forced
-            ]
+        if unsure := {each["service"] for each in replicas} - restarted - forced:
+            unchanged = unsure - recreation.find_outdated(plan, self._part, unsure, now.containers(plan.me))
+            replicas = [each for each in replicas if each["service"] not in unchanged]
         with (
             waiting.drain_during_replacement(self.client, plan, replicas, self.timeout),
             interrupts.deferred(),
@@ -282,27 +295,37 @@ class Rollout:
             self.make_room(names)
             if restarted:
                 self.compose.run("stop", *sorted(restarted))
-            if forced:
-                self.compose.run(*self._up, "--no-start", "--force-recreate", *sorted(forced))
-            # --no-deps keeps completed jobs from running again. But if Compose 2.26 created a container with
-            # it, the next plain `up` would take that container for outdated.
-            self.create(names)
+            self._create(names, forced)
             retiring.release_ports(self.client, plan, {*names} - self.balanced.keys())
             self.compose.run(*self._up, "--detach", "--no-deps", "--no-recreate", *names)
         locations.record_started(self.client, plan)
+        after = self._survey_hosts().containers(plan.me)
+        kept = {each["id"] for each in after} & {each["id"] for each in before}
+        self._require_match([each for each in after if each["service"] in names and each["id"] not in kept])
         if not plan.all_hosts:  # there, the schedule decides when to wait
             self._wait_until_balanced({each["service"] for each in replicas}, healthy=True)
-        remaining = {each["id"] for each in self._survey_hosts().containers(plan.me)}
-        return restarted | {each["service"] for each in live if each["id"] not in remaining}
+        return restarted | {each["service"] for each in live if each["id"] not in kept}
 
-    def _changing_containers(self, services: list[str], containers: list[Record]) -> list[Record]:
-        """Return those of the services' containers that Compose may replace or remove."""
-        try:
-            said = self.compose.output(*self._up, "--dry-run", "--no-start", *services, errors=True)
-        except Failed:  # before Compose 2.37.3, if it would create a container with an inline config
-            return containers
-        touched = {word for line in said.splitlines() if "Running" not in line for word in line.split()}
-        return [each for each in containers if each["name"] in touched]
+    def _find_forced(self, containers: list[Record]) -> set[str]:
+        """Return the services of these containers that must be recreated, even if Compose would not."""
+        services = {each["service"] for each in containers}
+        reasons = dict.fromkeys(services & self._restarted, readback.RESTARTED)
+        reasons.update(self._comparison.differences(containers))
+        for name, reason in sorted(reasons.items()):
+            note(f"updating {name}: {reason}")
+        return services.intersection([*reasons, *self.options.recreate])
+
+    def _create(self, services: Collection[str], forced: set[str]) -> None:
+        # --no-deps keeps completed jobs from running again. But if Compose 2.26 created a container with it,
+        # the next plain `up` would take that container for outdated.
+        if forced:
+            self.compose.run(*self._up, "--no-start", "--force-recreate", *sorted(forced))
+        self.compose.run(*self._up, "--no-start", *services)
+
+    def _require_match(self, containers: list[Record]) -> None:
+        if found := [sentence for _, sentence in self._comparison.differences(containers)]:
+            hints = [*(f"also, {each}" for each in found[1:]), MISMATCH]
+            raise Failed(f"a container differs from the project: {found[0]}", "\n".join(hints))
 
     def _has_other_replicas(self, container: Record) -> bool:
         """Return whether another host has a replica of a container's service, or is about to get one."""

@@ -351,12 +351,9 @@ def test_the_label_is_equal_on_all_hosts_and_follows_each_input(hosts, name):
 
 
 @pytest.mark.parametrize("old", [None, "0123456789abcdef"])
-@pytest.mark.parametrize(
-    ("started_later_s", "target", "is_kept"),
-    [(5, "/run/secrets/key", True), (-5, "/run/secrets/key", False), (5, "/other", False)],
-)
+@pytest.mark.parametrize(("started_later_s", "is_kept"), [(5, True), (-5, False)])
 def test_a_container_of_an_earlier_version_keeps_its_label_until_an_input_changes(
-    hosts, monkeypatch, old, started_later_s, target, is_kept
+    hosts, monkeypatch, old, started_later_s, is_kept
 ):
     hosts.write("host2", {"key": "1"})
     os.utime(hosts.folder / "key", (0, 0))
@@ -368,7 +365,7 @@ def test_a_container_of_an_earlier_version_keeps_its_label_until_an_input_change
     ).isoformat()
     labels = {inputdigests.LABEL: old} if old else {}
     container = {"Config": {"Labels": labels}, "Created": started, "State": {"StartedAt": started}}
-    monkeypatch.setattr(plan, "inspect", lambda *_: container | {"Mounts": [{"Destination": target}]})
+    monkeypatch.setattr(plan, "inspect", lambda *_: container)
     assert hosts.label() == (old if is_kept else new)
     labels[inputdigests.LABEL] = new.removeprefix(inputdigests.FORMAT)
     assert hosts.label() == labels[inputdigests.LABEL]
