@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import PurePath
 from typing import NamedTuple
 
+from meshctl.compose.files.inputmounts import named_paths
 from meshctl.compose.model import data
 from meshctl.compose.model.data import DataMount, refusal
 from meshctl.compose.model.paths import has_files
@@ -90,13 +91,16 @@ def _replacements(
         else ""
     )
     if new := mounts.get(target):
+        copies = named_paths(plan.project, plan.placement.copy)
         subpath = data.mount_settings(config, target)["subpath"]
         is_same = _is_same_store(plan, old, new) and old.mount.get("subpath", subpath) == subpath
-        is_same |= str(new.path) in plan.incoming and old.mount["source"] == new.source  # a copied mount
+        is_copied = str(new.path) in plan.incoming or new.path in copies
+        is_same |= is_copied and old.mount["source"] == new.source
         is_local_data = old.host == plan.me and data.DATA_PATH.fullmatch(target)
         if not is_same and (new.source not in plan.per_host or is_local_data):
             source = PurePath(os.path.realpath(new.path) if new.path else new.source, subpath)
-            yield new, f"{service} would now get {source} there", hint or SUDO
+            is_link = old.mount["source"] == new.source and os.path.islink(new.path or "")
+            yield new, f"{service} would now get {source} there", data.COPY_HINT if is_link else hint or SUDO
         return
     if config.get("volumes_from"):  # the other service's mounts are checked
         return

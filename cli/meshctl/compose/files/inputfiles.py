@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import msgspec
 
-from meshctl.compose.files import override
+from meshctl.compose.files import inputmounts, override
 from meshctl.compose.model.data import refusal
 from meshctl.setup.files import replace_atomically
 
@@ -81,7 +81,10 @@ def read(path: Path, folder: Path) -> Entry | None:
         entry.content = path.read_bytes()
         entry.mode &= ~(stat.S_ISUID | stat.S_ISGID)  # the copy may have another owner
     elif stat.S_ISLNK(entry.mode):
-        entry.content = os.readlink(bytes(path))
+        # If the project's folder is itself a link, `..` would lead elsewhere on the other hosts.
+        elsewhere = os.path.realpath(os.path.normpath(path.parent / path.readlink()))
+        is_ambiguous = os.path.exists(path) and elsewhere != os.path.realpath(path)
+        entry.content = bytes(inputmounts.resolve(path, folder)) if is_ambiguous else os.readlink(bytes(path))
     with contextlib.suppress(KeyError):
         entry.group = grp.getgrgid(entry.gid).gr_name
     return entry

@@ -184,9 +184,9 @@ def _add_path(inputs: Inputs, path: Path) -> Path:
     if path.is_relative_to(folder.resolve()):
         path = folder / path.relative_to(folder.resolve())
     for step in (*reversed(path.parents), path):
-        _add_entry(inputs, step)
+        entry = _add_entry(inputs, step)
         if folder in step.parents and step.is_symlink():
-            target = step.parent / step.readlink() / path.relative_to(step)
+            target = step.parent / os.fsdecode(entry.content) / path.relative_to(step)
             return _add_path(inputs, Path(os.path.normpath(target)))
     return path
 

@@ -22,8 +22,7 @@ RESERVED = re.compile(
     r"PATH|PWD|TMPDIR|LD_(PRELOAD|LIBRARY_PATH|AUDIT)|MESHD_.*"
     r"|DOCKER_(HOST|CONTEXT|CONFIG|CERT_PATH|TLS|TLS_VERIFY|API_VERSION)"
 )
-NAME = "[A-Za-z_][A-Za-z0-9_]*"
-INTERPOLATED = re.compile(rf"\$\{{?({NAME})")
+INTERPOLATED = re.compile(r"\$\{?([A-Za-z_]\w*)", re.ASCII)
 DOCUMENT_MARKER = re.compile(r"^(?:---|\.\.\.)(?!\S)", re.MULTILINE)
 VALUELESS_LINE = re.compile(r"^[ \t]*(?:export[ \t]+)?([\w.-]+)[ \t]*$", re.MULTILINE)
 
@@ -127,7 +126,7 @@ def find(command: Compose, exported: Mapping[str, str]) -> References:
 
 def unmatched(command: Compose, former: Mapping[str, str | None]) -> dict[str, str | None]:
     """Return formerly exported variables, except those that have the same value in .env. Raises Failed."""
-    names = {name for name in former if former[name] is not None and re.fullmatch(NAME, name)}
+    names = {name for name in former if former[name] is not None and INTERPOLATED.fullmatch(f"${name}")}
     asked = sorted(names - {*os.environ, "COMPOSE_ENV_FILES", "HOME"})  # these have no effect in a file
     values = dict(zip(asked, interpolate(command, [f"${{{name}:-(unset)}}" for name in asked]), strict=True))
     return {name: value for name, value in former.items() if values.get(name) != value}
