@@ -70,7 +70,7 @@ class Container:
         for source in map(Path, self.sources.values()):
             if not source.exists():
                 source.mkdir(parents=True)
-            self.mounts[str(source.relative_to(self.folder))] = os.open(source, os.O_RDONLY)
+            self.mounts[os.path.relpath(source, self.folder)] = os.open(source, os.O_RDONLY)
         self.started_at = datetime.now(UTC).isoformat()
         self.started_with = self.inputs()
         crashes = any(
@@ -349,18 +349,20 @@ def _load(folder, words, options, text, warnings):
     variables = dict(each.split("=", 1) for each in lines) | os.environ
 
     def expand(match):
-        name, default = match.groups()
+        name, colon, default = match.groups()
         if default is None and name not in variables:
             said = f'The \\"{name}\\" variable is not set. Defaulting to a blank string.'
             warnings.append(f'level=warning msg="{said}"')
-        return variables.get(name) or default or ""
+        return (variables.get(name) or default if colon else variables.get(name, default)) or ""
 
     def read(name):
         if name != "-" and not (folder / name).is_file():
             raise DockerError(f"open {folder / name}: no such file or directory")
         content = text if name == "-" else (folder / name).read_text()
-        content = re.sub(r"\$\{(\w+)(?::-(.*?))?\}", expand, content)
-        return copy.deepcopy(_parse(content.replace('"./', f'"{folder}/')))
+        content = re.sub(r"\$\{(\w+)(?:(:?)-(.*?))?\}", expand, content)
+        if "--no-path-resolution" not in options:
+            content = re.sub(r'"(\.\.?/)', lambda found: f'"{folder}/{found[1].removeprefix("./")}', content)
+        return copy.deepcopy(_parse(content))
 
     model, *overrides = [*map(read, values_of("--file", words))] or [{}]
     model["name"] = options.get("--project-name") or model.get("name") or folder.name

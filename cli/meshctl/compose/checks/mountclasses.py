@@ -4,6 +4,8 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from meshctl.client import Client
 from meshctl.compose.files import inputmounts, starttimes
 from meshctl.compose.model import data, survey
@@ -24,7 +26,7 @@ def check(client: Client, me: str, project: Project, placement: Placement, *, al
         present = {host for host in now.hosts if store.containers(now, host)}
         others = present.union(*map(placement.hosts, users)) - {me}
         if all_hosts and users and store.name in obstacles:
-            yield f"cannot be copied, because {obstacles[store.name]}"
+            yield f"is not copied, because {obstacles[store.name]}"
         if all_hosts and others:
             yield f"is writable, and is used on {format_names(others)}"
         # Its service may have written it, as to a database, or must be restarted to read it.
@@ -44,11 +46,13 @@ def check(client: Client, me: str, project: Project, placement: Placement, *, al
             found[store.name] = why
     if not found:
         return
+    trial = inputmounts.find(project, replace(placement, copy=(*placement.copy, *found)))
+    copyable = found.keys() - {each.store.name for each in trial if each.obstacle}
     first, *others = (f"{name} {why}" for name, why in found.items())
     hints = [f"also, {each}" for each in others]
     hints.append(f"name each mount in one of these lines, at the top of {FILE}:")
     for key, names, meaning in (
-        ("copy", [each for each in found if each not in obstacles], "services only read it: deploy it"),
+        ("copy", [each for each in found if each in copyable], "services only read it: deploy it"),
         ("data", [*found], "leave it on its service's host"),
         ("per_host", [*found], "each host has its own"),
     ):

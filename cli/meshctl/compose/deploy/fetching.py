@@ -176,7 +176,7 @@ def _plan_merge(base: Manifest, offer: Offer, folder: Path) -> list[Change]:
             is_mirrored = is_within(path, inputs.mirrored | inputs.forbidden) and not is_within(
                 path, inputs.per_host
             )
-            if key in common and change.discards_content and is_mirrored and folder in path.parents:
+            if key in common and change.discards_content and is_mirrored and is_within(path, inputs.roots()):
                 changes.append(change)
         elif not present:
             if has_lost_files or wanted.digest != common.get(key) or _has_news_below(path, offer, common):

@@ -141,10 +141,11 @@ def edited_files(inputs: Inputs, paths: Iterable[str]) -> set[str]:
 def plan_changes(inputs: Inputs, last: Manifest) -> list[Change]:
     """Return the changes in order. Raises Failed."""
     folder = Path(inputs.folder)
-    changes = []
+    changes: list[Change] = []
+    replaced: list[Path] = []  # the files and links that become folders
     for key in (*sorted(_obsolete_paths(inputs, last), reverse=True), *sorted(inputs.files)):
         path = Path(key)
-        present = inputfiles.read(path, folder)
+        present = None if is_within(path, replaced) else inputfiles.read(path, folder)
         wanted = inputs.files.get(key)
         if present and wanted and present.is_folder and wanted.is_folder and not wanted.is_mounted:
             # A folder may protect a secret, so it gets no wider mode. Those above the project are not ours.
@@ -155,7 +156,8 @@ def plan_changes(inputs: Inputs, last: Manifest) -> list[Change]:
             path, inputedits.display_name(key, inputs.folder), present, wanted, last.digests.get(key)
         )
         if _is_needed(change):
-            _check_replaceable(change, inputs)
+            _check_replaceable(change, inputs, changes)
+            replaced += [path] if wanted and wanted.is_folder and change.discards_content else []
             changes.append(change)
     return changes
 
@@ -163,9 +165,10 @@ def plan_changes(inputs: Inputs, last: Manifest) -> list[Change]:
 def _obsolete_paths(inputs: Inputs, last: Manifest) -> set[str]:
     folder = Path(inputs.folder)
     found = forbidden_files(inputs)
+    roots = inputs.roots()
     for path in map(Path, last.digests.keys() - inputs.files.keys()):
         is_deleted = is_within(path, inputs.mirrored) and not is_within(path, inputs.per_host)
-        if is_deleted and folder in path.parents and inputmounts.resolve(path.parent, folder) == path.parent:
+        if is_deleted and is_within(path, roots) and inputmounts.resolve(path.parent, folder) == path.parent:
             found.add(str(path))
     for root in inputs.mirrored & inputs.files.keys():
         extra = inputedits.list_files(root, inputs.per_host) - inputs.files.keys()
@@ -191,7 +194,7 @@ def _is_needed(change: Change) -> bool:
     return present.mode != wanted.mode or (present.uid, present.gid) != wanted.local_owner(present)
 
 
-def _check_replaceable(change: Change, inputs: Inputs) -> None:
+def _check_replaceable(change: Change, inputs: Inputs, earlier: list[Change]) -> None:
     """Raise Failed if something is in an input's way."""
     path = change.path
     folder = Path(inputs.folder)
@@ -201,14 +204,15 @@ def _check_replaceable(change: Change, inputs: Inputs) -> None:
     if not change.present or not change.wanted:
         return
     move = f"move it away on this host: mv {shlex.quote(str(path))} {shlex.quote(f'{path}.old')}"
-    if change.wanted.is_folder and not change.present.is_folder:
+    if change.wanted.is_folder and change.discards_edit:
         raise refusal(
             f"{path} should be a folder, but is a {'symbolic link' if path.is_symlink() else 'file'}", move
         )
-    if change.present.is_folder and not change.wanted.is_folder and any(path.iterdir()):
+    stops_being_folder = change.present.is_folder and not change.wanted.is_folder
+    if stops_being_folder and {*path.rglob("*")} - {each.path for each in earlier}:
         raise refusal(f"{path} should be a file or link, but is a folder with files", move)
-    if folder not in path.parents and change.discards_content and (change.discards_edit or path.is_symlink()):
-        what = f"{path} differs on this host, and is outside the project's folder"
+    if folder not in path.parents and change.discards_content and path.is_symlink():
+        what = f"{path} differs on this host, and is a symbolic link outside the project's folder"
         raise refusal(what, "copy it here yourself, or move it into the project's folder")
 
 

@@ -100,7 +100,8 @@ def write(path: Path, entry: Entry, present: Entry | None) -> None:
     """Make a path equal to an entry. A file or link is replaced atomically. Raises OSError."""
     owner = entry.local_owner(present)
     if entry.is_folder or (present and present.digest == entry.digest):
-        if not present:
+        if not present or present.digest != entry.digest:
+            path.unlink(missing_ok=True)
             path.mkdir(0o700)
         os.chown(path, *owner)
         path.chmod(stat.S_IMODE(entry.mode))

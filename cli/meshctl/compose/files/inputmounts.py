@@ -44,9 +44,10 @@ def find(project: Project, placement: Placement) -> Iterator[InputMount]:
         is_declared = path in copies
         others = [each for each in written if not (is_declared and each.path in per_host)]
         contents: list[Path] = []
-        obstacle = _location_obstacle(store, real, project.folder, others)
+        may_be_outside = is_declared or (store.is_relative and real == path)
+        obstacle = _location_obstacle(store, real, project.folder, others, may_be_outside)
         if not obstacle and os.path.exists(real):
-            contents, obstacle = _list_contents(real, per_host)
+            contents, obstacle = _list_contents(real, project.folder, per_host)
         yield InputMount(path, store, contents, obstacle, is_declared)
 
 
@@ -60,9 +61,7 @@ def classify(project: Project, placement: Placement) -> dict[str, str]:
         mount = candidates.get(store.name)
         if mount and mount.obstacle and mount.is_declared:
             what = f"{store.name} cannot be copied, because {mount.obstacle}"
-            raise data.refusal(
-                what, "mount a smaller folder within the project's, or build it into the image"
-            )
+            raise data.refusal(what, "mount only the files that are needed, or build them into the image")
         if mount and not mount.obstacle:
             found[store.name] = COPIED if mount.contents else OWN
         elif path in named_paths(project, placement.data):
@@ -95,9 +94,10 @@ def is_within(path: Path, others: Collection[Path | str]) -> bool:
 
 
 def resolve(path: Path, folder: Path) -> Path:
-    """Resolve the symbolic links in a path, except those that lead to the project's folder."""
+    """Resolve the symbolic links in a path, except those that lead to the project's folder or above it."""
     real = Path(os.path.realpath(path))
-    return folder / real.relative_to(folder.resolve()) if real.is_relative_to(folder.resolve()) else real
+    base = next(each for each in (folder, *folder.parents) if real.is_relative_to(each.resolve()))
+    return base / real.relative_to(base.resolve())
 
 
 def walk(path: Path, skipped: Collection[Path | str]) -> Iterator[Path]:
@@ -113,10 +113,12 @@ def _is_socket(path: Path) -> bool:
     return os.path.exists(path) and path.is_socket()  # a dry run may lack the right to look
 
 
-def _location_obstacle(store: DataMount, real: Path, folder: Path, written: list[DataMount]) -> str:
-    if real == folder:
-        return "it is the project's whole folder"
-    if not real.is_relative_to(folder) and (store.kind == "folder" or os.path.isdir(real)):
+def _location_obstacle(
+    store: DataMount, real: Path, folder: Path, written: list[DataMount], may_be_outside: bool
+) -> str:
+    if folder.is_relative_to(real):
+        return "it contains the project's whole folder"
+    if not (may_be_outside or folder in real.parents) and (store.kind == "folder" or os.path.isdir(real)):
         return "it is outside the project's folder"
     for other in written:
         path = resolve(Path(str(other.path)), folder)
@@ -125,7 +127,7 @@ def _location_obstacle(store: DataMount, real: Path, folder: Path, written: list
     return ""
 
 
-def _list_contents(root: Path, per_host: Collection[Path]) -> tuple[list[Path], str]:
+def _list_contents(root: Path, folder: Path, per_host: Collection[Path]) -> tuple[list[Path], str]:
     """Return the contents of a mount, or else the reason not to copy them."""
     found = []
     size = 0
@@ -137,6 +139,8 @@ def _list_contents(root: Path, per_host: Collection[Path]) -> tuple[list[Path], 
                 return [], f"it has more than {FILES_MAX} files or {SIZE_MAX_MIB} MiB"
             if path.name != path.name.encode(errors="replace").decode():
                 return [], f"the name {os.fsencode(path.name)!r} is not UTF-8"
+            if path.is_symlink() and folder not in root.parents:  # its target would be copied
+                return [], f"it is outside the project's folder, and {path.name} is a symbolic link"
             if not (path.is_symlink() or path.is_dir() or path.is_file()):
                 return [], f"{path.name} is a socket, pipe or device"
     except OSError as error:

@@ -49,6 +49,10 @@ class Inputs(msgspec.Struct):
         """Return the files and mounted folders that each host has after the installation."""
         return frozenset(self.mounts).union(path for path, entry in self.files.items() if not entry.is_folder)
 
+    def roots(self) -> set[str]:
+        """Return the folders in which a deployment may delete files: the project's, and the copied ones."""
+        return {self.folder} | (self.mirrored & self.files.keys())
+
     def digests(self) -> dict[str, str]:
         """Return the digest of each path."""
         return {path: entry.digest for path, entry in self.files.items()}
@@ -145,13 +149,13 @@ def add_mount(inputs: Inputs, mount: InputMount) -> None:
         inputs.missing.add(str(mount.path))
         return
     root, *below = mount.contents
-    if root.is_dir():
-        if not below and mount.store.seems_to_be_a_file:
-            inputs.missing.add(str(mount.path))  # Docker has created it in place of a missing file
-            return
-        inputs.mirrored.add(str(root))
+    if root.is_dir() and not below and mount.store.seems_to_be_a_file:
+        inputs.missing.add(str(mount.path))  # Docker has created it in place of a missing file
+        return
+    top = _add_path(inputs, mount.path)  # unlike the root, it keeps the links outside the project's folder
+    inputs.mirrored |= {str(top), str(mount.path)}  # also for a file or link, which may replace a folder
     inputs.mounts.setdefault(str(mount.path), set()).update(mount.store.users)
-    for path in (_add_path(inputs, mount.path), *below):
+    for path in (top, *(top / each.relative_to(root) for each in below)):
         entry = _add_entry(inputs, path)
         entry.is_mounted = True
         entry.is_rewritable |= bool(mount.store.written_at)

@@ -128,7 +128,7 @@ def unmatched(command: Compose, former: Mapping[str, str | None]) -> dict[str, s
     """Return formerly exported variables, except those that have the same value in .env. Raises Failed."""
     names = {name for name in former if former[name] is not None and INTERPOLATED.fullmatch(f"${name}")}
     asked = sorted(names - {*os.environ, "COMPOSE_ENV_FILES", "HOME"})  # these have no effect in a file
-    values = dict(zip(asked, interpolate(command, [f"${{{name}:-(unset)}}" for name in asked]), strict=True))
+    values = dict(zip(asked, interpolate(command, [f"${{{name}-(unset)}}" for name in asked]), strict=True))
     return {name: value for name, value in former.items() if values.get(name) != value}
 
 

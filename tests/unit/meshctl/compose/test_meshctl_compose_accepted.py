@@ -120,3 +120,95 @@ def test_a_link_may_lead_out_of_a_linked_release_folder(shop):
     run(shop, "rollback 2 --overwrite ../shared/.env")
     assert shop.password() == "2"
     assert os.readlink(release / ".env") == "../../shared/.env"
+
+
+@pytest.mark.parametrize("host", ["host1", "host2"])
+@pytest.mark.parametrize("source", ["../conf", "../conf/site"])
+def test_a_relative_mount_above_the_folder_is_deployed(shop, host, source):
+    shop.write("host1", {"compose.yaml": with_mount(source), "placement.toml": f'default = "{host}"\n'})
+    for text in "12":
+        shop.write("host1", {"../conf/site": text})
+        run(shop, "up --all")
+        assert seen(shop, host)["../conf/site"] == text
+    run(shop, "rollback 2 --overwrite ../conf")
+    assert seen(shop, host)["../conf/site"] == "1"
+
+
+@pytest.mark.parametrize("line", ["host1 up --all", "host2 fetch host1"])
+def test_a_file_that_is_deleted_above_the_folder_is_deleted_on_other_hosts(shop, line):
+    shop.write("host1", {"compose.yaml": with_mount("../conf"), "../conf/a": "1", "../conf/b": "2"})
+    run(shop, "up --all")
+    shop.path("host1", "../conf/b").unlink()
+    if "fetch" in line:
+        shop.write("host1", {"placement.toml": 'default = "host1"\n'})
+        run(shop, "up --all")
+    shop.run(*line.split(" ", 1))
+    assert os.listdir(shop.path("host2", "../conf")) == ["a"]
+
+
+@pytest.mark.parametrize("how", ["absolute", "linked"])
+def test_another_outside_mount_is_copied_once_the_placement_says_so(shop, how):
+    source = str(shop.site.disk / "conf") if how == "absolute" else "../link"
+    shop.path("host1", "../link").symlink_to("conf")
+    shop.write("host1", {"compose.yaml": with_mount(source), "../conf/site": "1"})
+    refusal = run(shop, "up --all", 1)
+    assert not shop.path("host2", "../conf").exists()
+    (line,) = (each.removeprefix("hint: ") for each in refusal.splitlines() if "copy = " in each)
+    line = line.replace('["', f'["{shop.site.disk}')  # the test's output omits the disk
+    for text in "12":
+        shop.write("host1", {"placement.toml": f'default = "host2"\n{line}\n', "../conf/site": text})
+        run(shop, "up --all")
+        assert seen(shop)["../conf/site" if how == "absolute" else "../link/site"] == text
+
+
+def test_a_link_in_an_outside_folder_does_not_get_its_target_copied(shop):
+    shop.write("host1", {"compose.yaml": with_mount("../conf"), "../conf/site": "1", "../private": "2"})
+    shop.path("host1", "../conf/link").symlink_to("../private")
+    refusal = run(shop, "up --all", 1)
+    assert "link is a symbolic link" in refusal
+    assert "copy = " not in refusal
+
+
+@pytest.mark.parametrize("name", ["site", "extra"])
+def test_a_hosts_own_outside_file_is_given_up_only_by_name(shop, name):
+    shop.write("host1", {"compose.yaml": with_mount("../conf"), "../conf/site": "1"})
+    shop.write("host2", {f"../conf/{name}": "own"})
+    assert f"host2 has its own version of /conf/{name}" in run(shop, "up --all --overwrite .", 1)
+    assert shop.path("host2", f"../conf/{name}").read_text() == "own"
+    run(shop, f"up --all --overwrite ../conf/{name}")
+    assert "own" not in seen(shop).values()
+
+
+def test_a_project_may_skip_a_version_of_a_file_that_it_shares(shop):
+    shop.write("host1", {f"../blog/{name}": text for name, text in FILES.items()})
+    for password, folders in (("1", ["shop", "blog"]), ("2", ["blog"]), ("3", ["shop", "blog"])):
+        shop.write("host1", {"../common.env": f"PASSWORD={password}\n"})
+        for folder in folders:
+            run(shop, "up --all --env-file ../common.env", folder=folder)
+    containers = shop.site.hosts["host2"].docker.containers
+    assert [each.config["environment"]["PASSWORD"] for each in containers] == ["3", "3"]
+
+
+@pytest.mark.parametrize("kind", ["file", "link"])
+def test_a_copied_folder_may_become_a_file_or_link_and_a_folder_again(shop, kind):
+    shop.write("host1", {"compose.yaml": with_mount("./conf"), "conf/site": "1", "other/site": "2"})
+    run(shop, "up --all")
+    conf = shop.path("host1", "conf")
+    shutil.rmtree(conf)
+    if kind == "file":
+        conf.write_text("2")
+    else:
+        conf.symlink_to("other")
+    shop.write("host2", {"conf/own": "own"})
+    assert "host2 has its own version of conf/own" in run(shop, "up --all", 1)
+    shop.path("host2", "conf/own").unlink()
+    run(shop, "up --all")
+    assert seen(shop)["conf" if kind == "file" else "conf/site"] == "2"
+    run(shop, "rollback 2")
+    assert seen(shop)["conf/site"] == "1"
+    run(shop, "rollback 3")
+    conf.unlink()
+    shop.write("host1", {"conf/site": "2"})
+    run(shop, "up --all")
+    assert seen(shop)["conf/site"] == "2"
+    assert not shop.path("host2", "conf").is_symlink()

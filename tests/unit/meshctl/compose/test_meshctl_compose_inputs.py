@@ -210,9 +210,9 @@ def test_dockers_mount_point_in_a_writable_folder_is_no_edit(hosts):
     assert hosts.deploy() == []
 
 
-@pytest.mark.parametrize("mounts", [[".:/app"], ["../conf:/conf"], ["conf:/conf", "conf/rows:/rows"]])
+@pytest.mark.parametrize("mounts", [[".:/app"], ["..:/app"], ["conf:/conf", "conf/rows:/rows"]])
 def test_a_declared_mount_that_cannot_be_copied_is_refused(hosts, mounts):
-    hosts.write("host1", {"conf/rows/1": "", "../conf/a": ""})
+    hosts.write("host1", {"conf/rows/1": ""})
     hosts.mount(*mounts)
     hosts.placement = Placement("host2", copy=(mounts[0].partition(":")[0],))
     hosts.refuses("cannot be copied")
@@ -313,7 +313,7 @@ def test_a_secret_outside_the_folder_replaces_only_a_deployed_copy(hosts):
         hosts.deploy()
         assert (hosts.disk / "key").read_text() == text
     hosts.write("host2", {"../key": "own"})
-    hosts.refuses("outside the project's folder")
+    hosts.refuses("own version of /.*/key")
 
 
 @pytest.mark.parametrize("name", ["compose.yaml", "docker-compose.yml"])

@@ -45,7 +45,7 @@ def test_one_refusal_has_the_lines_for_all_writable_mounts_that_another_host_use
         (["conf:ro"], {"conf/\udcff": ""}, "not UTF-8"),
         (["conf:ro", "conf/sub"], {"conf/a": ""}, "may write"),
         ([":ro"], {}, "whole folder"),
-        (["../conf:ro"], {"../conf/a": ""}, "outside"),
+        (["..:ro"], {}, "whole folder"),
     ],
 )
 @pytest.mark.parametrize("host", ["host1", "host2"])
@@ -60,7 +60,7 @@ def test_a_read_only_mount_that_cannot_be_copied_must_be_declared(
     assert offered(refusal).keys() == {"data", "per_host"}
     source = mounts[0].partition(":")[0] or "."
     shop.write("host1", {"placement.toml": f'default = "{host}"\nper_host = ["{source}"]\n'})
-    assert "cannot be copied" not in shop.site.meshctl(shop.site.hosts["host1"], "shop", "up", "--all").output
+    assert "is not copied" not in shop.site.meshctl(shop.site.hosts["host1"], "shop", "up", "--all").output
 
 
 @pytest.mark.parametrize("line", ["up", "up --all"])
