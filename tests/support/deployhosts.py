@@ -29,7 +29,7 @@ from meshctl.compose.remote import connection, hosts, session, ssh
 from meshctl.errors import CommandError, Failed
 from meshctl.main import cli
 from meshctl.output import Invocation
-from tests.support.simulateddocker import Docker, DockerError
+from tests.support.simulateddocker import Docker, DockerError, values_of
 
 CLOCK_REALTIME_COARSE = 5  # files get their times from it
 type_hints = functools.cache(typing.get_type_hints)
@@ -276,8 +276,11 @@ class Site:
         imagestore._loaders = process.loaders
 
     def run_program(self, argv, *, cwd=None, **options):
+        words = argv[argv.index("docker") + 1 :]
+        for listed in values_of("COMPOSE_FILE", argv[: argv.index("docker")]):
+            words += (f"--file={each}" for each in listed.split(":"))
         try:
-            output = self.current.docker.run(argv[argv.index("docker") + 1 :], cwd, options.get("input"))
+            output = self.current.docker.run(words, cwd, options.get("input"))
         except DockerError as error:
             return subprocess.CompletedProcess(argv, 1, "", str(error))
         return subprocess.CompletedProcess(argv, 0, output, "\n".join(self.current.docker.warnings))

@@ -10,7 +10,7 @@ import click
 from meshctl import closedports, dockercli
 from meshctl.client import Client
 from meshctl.compose import execute, logs, ps
-from meshctl.compose.checks import checks, mountclasses, renames
+from meshctl.compose.checks import checks, mountclasses, plaincompose, renames
 from meshctl.compose.deploy import conflicts, fetching, images, rollback, snapshots, steps
 from meshctl.compose.deploy.deployment import Deployment, take_down
 from meshctl.compose.files import inputmounts, inputs, override, references
@@ -159,6 +159,7 @@ def _up_on_all_hosts(
         if not dry_run:
             group.origin.call(rollback.mark_attempt, override.project_folder(selection.files))
         group.connect_project(selection)
+        group.origin.call(steps.check_as_plain, group.source.options, selection, hosts.user_environment())
         group.origin.call(steps.check_name, options, selection.name)
         _deploy(invocation, group, Deployment(group, options), dry_run=dry_run)
 
@@ -203,6 +204,7 @@ def _up_on_this_host(
 
     source = read()
     project = source.project
+    plaincompose.check(command, remembered, selection, dict(os.environ))
     checks.check_options(project, options)
     if dry_run:
         made = check(source)

@@ -7,12 +7,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshctl import dockercli
-from meshctl.compose.checks import checks, mountclasses, renames
+from meshctl.compose.checks import checks, mountclasses, plaincompose, renames
 from meshctl.compose.deploy import snapshots
 from meshctl.compose.files import inputcopies, inputedits, inputs, mountdigests, override
 from meshctl.compose.files.inputedits import Edits
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.mountdigests import Trees
+from meshctl.compose.files.selection import Selection
 from meshctl.compose.local import dryrun, lock, teardown
 from meshctl.compose.local.readback import Comparison
 from meshctl.compose.local.rollout import Rollout
@@ -65,6 +66,12 @@ def collect_inputs(session: Session, variables: dict[str, str | None], options: 
 def check_name(session: Session, options: UpOptions, given_name: str | None) -> None:
     """Raise Failed if the origin's folder has been deployed under another project name."""
     renames.check(session.command, session.project, options, given_name)
+
+
+@operation
+def check_as_plain(session: Session, remembered: Record, given: Selection, exported: dict[str, str]) -> None:
+    """Raise Failed if the user's own `docker compose` would resolve another project."""
+    plaincompose.check(session.command, remembered, given, exported)
 
 
 @operation
