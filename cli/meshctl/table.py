@@ -32,10 +32,10 @@ class EscapedText(str):
 NAMES_SHOWN = 5
 
 
-def abbreviate_names(names: Sequence[object]) -> str:
+def abbreviate_names(names: Sequence[object], shown: int = NAMES_SHOWN) -> str:
     """List the first few names, and count the rest."""
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(map(format_value, names[:NAMES_SHOWN])) + (f" and {more} more" if more > 0 else "")
+    more = len(names) - shown
+    return ", ".join(map(format_value, names[:shown])) + (f" and {more} more" if more > 0 else "")
 
 
 def format_value(value: object) -> str:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshctl.compose.deploy import conflicts, snapshots
+from meshctl.compose.deploy import conflicts, envfiles, snapshots
 from meshctl.compose.deploy.snapshots import Snapshot
 from meshctl.compose.files import history, inputcopies, inputfiles, inputmounts, manifest
 from meshctl.compose.files.inputs import PEM, Inputs, add_mount
@@ -21,7 +21,9 @@ from meshctl.compose.model.revision import History, Revision
 from meshctl.compose.remote import hosts
 from meshctl.compose.remote.hosts import Group, Source
 from meshctl.compose.remote.session import Session, operation
+from meshctl.errors import Failed
 from meshctl.report import note, warn
+from meshctl.table import abbreviate_names
 
 
 class Choice(NamedTuple):
@@ -40,6 +42,7 @@ class Restored(NamedTuple):
     target: Revision
     source: Source
     inputs: Inputs
+    rewritten: list[str]  # the origin's files that it writes or deletes
 
 
 def restore(group: Group, selection: Selection, choice: Choice) -> Restored:
@@ -109,25 +112,29 @@ def load_revision(session: Session, project: str, folder: Path, choice: Choice) 
     if os.path.realpath(target.content.folder) != os.path.realpath(folder):
         what = f"revision {target.number} was deployed from {target.content.folder}"
         raise refusal(what, "run the command in that folder; if it has been renamed, give it that name again")
-    _check_unsaved_mounts(target, kept[-1], choice.keep)
-    _check_outside_files(snapshot.inputs, choice.overwrite)
+    deployed = (snapshots.read(project, kept[-1].id) or snapshot).inputs
+    _check_unsaved_mounts(target, kept[-1], choice.keep, envfiles.find(snapshot.inputs, deployed))
+    if envfiles.protect(snapshot.inputs, deployed, choice.keep, choice.overwrite):
+        hosts.set_project(session, snapshot.source)  # for its exported variables
+        snapshot = snapshot._replace(source=envfiles.resolve(*snapshot))
     _keep_files(snapshot, choice, kept[-1], {*target.fetched_since, *manifest.read(project).fetched})
     note(f"rolling back to revision {target.number}")
     source, inputs = _with_current_placement(session, snapshot) if choice.keep_placement else snapshot
     hosts.set_project(session, source)
-    return Restored(choice.number, target, source, inputs)
+    changes = inputcopies.plan_changes(inputs, manifest.locate(project, folder))
+    rewritten = sorted(each.name for each in changes if each.changes_files)
+    return Restored(choice.number, target, source, inputs, rewritten)
 
 
-def _check_unsaved_mounts(target: Revision, latest: Revision, keep: Collection[str]) -> None:
+def _check_unsaved_mounts(target: Revision, latest: Revision, keep: Collection[str], files: set[str]) -> None:
     """Raise Failed if the target lacks a mount's files, because the mount was not yet copied."""
     folder = target.content.folder
     paths = {name: os.path.normpath(Path(folder, name)) for name in target.content.mounts}
+    known = {*paths.values(), *files, str(Path(folder, ".env"))}
     for each in keep:
-        if not any(
-            Path(path).is_relative_to(os.path.normpath(Path(folder, each))) for path in paths.values()
-        ):
-            hint = f"choose from: {format_names(paths)}" if paths else "remove it"
-            raise refusal(f"--keep {each} names no mount of revision {target.number}", hint)
+        if len(others := conflicts.unconfirmed(known, folder, [each])) == len(known):
+            what = f"--keep {each} names no mount or environment file of revision {target.number}"
+            raise refusal(what, f"choose from: {format_names(others)}")
     unsaved = (
         paths[name]
         for name, kind in target.content.mounts.items()
@@ -137,18 +144,6 @@ def _check_unsaved_mounts(target: Revision, latest: Revision, keep: Collection[s
         raise refusal(
             f"revision {target.number} has no copy of {format_names(names)}",
             f"restore the files yourself if they should change, and add: {conflicts.flags(names, '--keep')}",
-        )
-
-
-def _check_outside_files(inputs: Inputs, overwrite: Collection[str]) -> None:
-    """Raise Failed if a Compose or environment file outside the project's folder has changed."""
-    folder = Path(inputs.folder)
-    outside = (each for each in inputs.compose_reads if folder not in Path(each).parents)
-    if names := conflicts.unconfirmed(inputcopies.edited_files(inputs, outside), inputs.folder, overwrite):
-        raise refusal(
-            f"{format_names(names)} is outside the project's folder, and has changed since that revision",
-            f"to roll it back too, add: {conflicts.flags(names)}",
-            "to keep it, restore the other files yourself, and run meshctl compose up --all",
         )
 
 
@@ -210,3 +205,38 @@ def _with_current_placement(session: Session, snapshot: Snapshot) -> Snapshot:
         if (entry := inputfiles.read(each, source.project.folder)) and str(each) in inputs.files:
             inputs.files[str(each)] = entry
     return Snapshot(source._replace(placement=now), inputs)
+
+
+@operation
+def check_rewritten_files(session: Session, kept: History, overwrite: tuple[str, ...]) -> None:
+    """Raise Failed if new code would be deployed with a file that a rollback has rewritten or deleted."""
+    folder = session.project.folder.resolve()
+    tree = next((each for each in (folder, *folder.parents) if (each / ".git").exists()), None)
+    has_code = tree or any("build" in each for each in session.project.services.values())
+    if not has_code or kept[-1].content.folder != session.inputs.folder:
+        return
+    index = (tree / ".git/index").read_bytes() if tree and (tree / ".git/index").is_file() else b""
+    undone = next((each for each in reversed(kept) if not each.restores), kept[0]).content.files
+    stale = set()
+    for path, _ in undone.items() ^ kept[-1].content.files.items():
+        entry = session.inputs.files.get(path)
+        is_same = (entry and entry.digest) == kept[-1].content.files.get(path)
+        name = os.path.relpath(folder / os.path.relpath(path, session.inputs.folder), tree)
+        if is_same and (entry or not os.path.lexists(path)) and not _git_agrees(index, name, entry):
+            stale.add(path)
+    if names := conflicts.unconfirmed(stale, session.inputs.folder, overwrite):
+        raise Failed(
+            f"a rollback has rewritten or deleted {abbreviate_names(names)}; no container was changed",
+            "restore the current version, as with: git checkout -- FILE\n"
+            f"to deploy the rolled-back version, add: {conflicts.flags(names)}",
+        )
+
+
+def _git_agrees(index: bytes, name: str, entry: inputfiles.Entry | None) -> bool:
+    """Return whether Git's index has a file's content, or also lacks the file. Root must not run Git."""
+    # In versions 2 and 3, an entry ends with the blob's hash, the name's length and the name.
+    ending = len(name.encode()).to_bytes(2) + name.encode() + b"\0"
+    if not entry:
+        return index[7:8] in (b"\2", b"\3") and ending not in index
+    blob = b"blob %d\0%b" % (len(entry.content), entry.content)
+    return hashlib.sha1(blob, usedforsecurity=False).digest() + ending in index
