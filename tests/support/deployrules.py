@@ -1,6 +1,6 @@
 """The rules that `meshctl compose` must keep when it deploys a sample project to simulated hosts.
 
-1. After exit code 0, every service runs the origin's files, variables, options and images.
+1. After exit code 0, every service runs the origin's files, variables, options, images and source code.
 2. What the last revision had changes only on the user's word. That includes edits on any host.
 
 The rules know the user's commands, the disks and the containers, but do not interpret meshctl's records. Each edit
@@ -74,6 +74,16 @@ class Command(NamedTuple):
     def pulls(self):
         return "--pull" in self.words and "missing" not in self.words
 
+    @property
+    def builds(self):
+        skipped = self.values("--keep-image") + (
+            [] if "--build" in self.words else self.values("--use-image")
+        )
+        return self.words[0] == "up" and "--no-build" not in self.words and BUILT not in skipped
+
+    def without(self, *flags):
+        return self._replace(words=tuple(each for each in self.words if each not in flags))
+
     def plus(self, *words):
         return self._replace(words=(*self.words, *words))
 
@@ -132,6 +142,7 @@ class Rules:
         self.own_tags = {}  # the images that the user has built or pulled, by host and name
         self.new_tags = set()  # the keys of those that no `up` on their host has taken or passed over
         self.taken = set()  # the images that deployments have used; their tags are meshctl's to move
+        self.builders = set()  # the host that has built last, and later ones whose deployments have failed
         self.releases = []
         self.good = []  # the last one that has succeeded, and later ones that may have completed unnoticed
         self.last = {}  # the values that each setting may have in the last revision; any, if it is not listed
@@ -270,7 +281,8 @@ class Rules:
         for (host, name), image in [*self.own_tags.items()]:
             if host.docker.find(name) != image:
                 is_asked = {"--build", "--pull"} & {*command.words} or name not in self.last
-                is_free = is_asked or image.content in self.taken
+                is_rebuilt = (host, name) == (command.origin, BUILT) and command.builds
+                is_free = is_asked or is_rebuilt or image.content in self.taken
                 self.require(is_free, f"a tag that was moved by hand is not put back: {name} on {host}")
                 del self.own_tags[host, name]
                 self.new_tags.discard((host, name))
@@ -286,6 +298,10 @@ class Rules:
         else:
             self._check_settings(command, tags, release.settings, self.last if is_known else {})
             self.new_tags -= {(origin, name) for name in release.settings}
+        if command.builds:
+            is_allowed = not is_known or origin in self.builders or "--build-here" in command.words
+            self.require(is_allowed, "another host has built unasked")
+            self.builders = {origin}
         self.taken.update(release.settings.values())
         self.releases.append(release)
         self.good = [release]
@@ -349,9 +365,6 @@ class Rules:
                 self.require(found in last[key], f"{key} has changed unasked: {found}, not {last[key]}")
         if "VERSION" not in command.exported:
             self.require(settings["VERSION"] == "default", "VERSION is not the origin's")
-        target = settings["target"]
-        if target not in last.get("target", {target}) and BUILT not in decided:
-            self.require(settings[BUILT].startswith(target), "a changed build: is not deployed")
 
     def _asked_for(self, command, tags):
         """Return the settings that an `up` asks for. ``tags`` are those that the origin had before."""
@@ -367,12 +380,13 @@ class Rules:
             for name in (name for host, name in self.new_tags if host is origin):
                 if self.own_tags[origin, name] not in origin.docker.pulled:
                     asked[name] = self.own_tags[origin, name].content
-            if self.path(origin, SOURCE).exists():
-                asked[BUILT] = self.image_of_source(origin)
         if command.pulls:
             asked |= {name: each.content for name, each in self.site.registry.items()}
         for name in command.values("--use-image"):
             asked[name] = tags[with_tag(name)].content
+        if command.builds:
+            self.require(self.path(origin, SOURCE).exists(), "an origin without the source code has deployed")
+            asked[BUILT] = self.image_of_source(origin)
         return {key: value for key, value in asked.items() if key not in command.values("--keep-image")}
 
     def _check_rollback(self, command, release, candidates):
@@ -402,6 +416,8 @@ class Rules:
             self.last = {}
             return
         asked = self._asked_for(command, tags)
+        if command.builds:
+            self.builders.add(origin)
         for key in self.last.keys() & asked.keys():
             self.last[key] = {asked[key]} if has_crashed else self.last[key] | {asked[key]}
         text = release.files["compose.yaml"]

@@ -30,7 +30,7 @@ PROJECT_EDITS = (  # each is made in either direction
     ('mail: {image: "mail:1", profiles: [mail]}', "# one service is deleted"),
 )
 OPTIONS = re.compile(
-    r"fetch host\d|(?<=add: )-p shop|(?:--file \S+\.yaml ?)+|--build|--pull missing|--remove-orphans"
+    r"fetch host\d|(?<=add: )-p shop|(?:--file \S+\.yaml ?)+|--build-here|--no-build|--pull missing|--remove-orphans"
     r"|(?:--(?:overwrite|keep|unset|use-image|keep-image) (?:[\w./:-]*\w|\.) ?)+"
 )
 
@@ -194,7 +194,10 @@ class User:
         if not former or former.content != docker.find(name).content:
             self.rules.new_tags.add((host, name))
         self.rules.own_tags[host, name] = docker.find(name)
-        self.up(self.rng.choice([host, host, self.choose_host()]), *self.rng.choice([(), ("--build",)]))
+        self.up(
+            self.rng.choice([host, host, self.choose_host()]),
+            *self.rng.choice([(), ("--build",), ("--no-build",)]),
+        )
 
     def publish(self, _, name=None):
         name = name or self.rng.choice([*self.site.registry])
@@ -233,7 +236,7 @@ class User:
         return Command(host, ("up", "--all", *self.name, *self.profile, *options), {**self.exported})
 
     def up(self, host, *options):
-        options = options or self.rng.choice([(), (), (), ("--build",), ("--pull",)])
+        options = options or self.rng.choice([(), (), ("--no-build",), ("--build",), ("--pull",)])
         return self.attempt(self.up_command(host, *options))
 
     def edit_and_up(self, host):
@@ -262,7 +265,7 @@ class User:
         """Deploy a release that does not build or start, often as `up --all || rollback` does."""
         if self.rng.random() < 0.6:
             self.edit_source(host, self.rng.choice([CRASH, BROKEN]))
-            is_deployed = self.up(host, "--build")
+            is_deployed = self.up(host)
         else:
             self.edit(host, self.rng.choice(EDITABLE[:-1]), CRASH)
             is_deployed = self.up(host)
@@ -309,7 +312,9 @@ class User:
             return command
         if "hint: export " in hints and self.rng.random() < 0.5:
             return command._replace(exported={**self.exported})
-        if "has the source code" in hints:
+        if "run the command without --no-build" in hints:
+            return self.up_command(host)
+        if "has the source code" in hints and self.rng.random() < 0.5:
             self.edit_source(host)
             return command
         if lacking := re.search(r"lacks the files of \./([\w./]*\w)", output):
@@ -327,6 +332,8 @@ class User:
         if not (choices := OPTIONS.findall(hints)):
             return None
         choice = self.rng.choice(choices).split()
+        if choice == ["--no-build"]:
+            command = command.without("--build", "--build-here")
         if choice[0] != "fetch":
             return command.plus(*choice)
         fetch = command._replace(words=(*choice, *(("-p", "shop") if "-p" in command.words else ())))
@@ -348,7 +355,7 @@ class User:
                     if text.strip().endswith(CRASH):
                         self.edit(host, name)
                 self.edit_source(host)
-                command = self.up_command(host, "--build")
+                command = self.up_command(host)
             else:
                 command = self.follow_hint(command, result.output)
                 self.rules.require(command, "a refusal has no hint to follow")
@@ -359,6 +366,6 @@ class User:
         if len(self.rules.reachable) < len(self.site.hosts):
             self.outage(host)
         self.open_registry([*self.site.hosts.values()])
-        self.insist(self.up_command(host))
-        result = self.rules.repeat(self.up_command(host))
+        options = () if self.insist(self.up_command(host)).builds else ("--no-build",)
+        result = self.rules.repeat(self.up_command(host, *options))
         self.rules.require(not result.status, "an unchanged up is refused")

@@ -372,7 +372,9 @@ def _load(folder, words, options, text, warnings):
             if config == "null":
                 services.pop(name, None)
             else:
-                environment = services[name].get("environment", {}) | config.get("environment", {})
+                environment = services.setdefault(name, {}).get("environment", {}) | config.get(
+                    "environment", {}
+                )
                 services[name] |= config | {"environment": environment}
     profiles = {*values_of("--profile", words)}
     for name, config in [*services.items()]:

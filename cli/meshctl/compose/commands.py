@@ -93,7 +93,9 @@ def compose(**_: Any) -> None:
 @repeatable_option(
     "--recreate", type=WORD, metavar="SERVICE", text="Recreate a service even if it is unchanged."
 )
-@click.option("--build", is_flag=True, help="Build the images even if they exist.")
+@click.option("--build", is_flag=True, help="Build the images even if they exist, as --all does by default.")
+@click.option("--no-build", is_flag=True, help="Build no image, even if it is missing.")
+@click.option("--build-here", is_flag=True, help="Confirm a build, although another host has built last.")
 @click.option(
     "--pull",
     type=click.Choice(["always", "missing", "never"]),
@@ -126,9 +128,9 @@ def compose(**_: Any) -> None:
 def up(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
     """Start or update the project, on this host or on all.
 
-    With --all, it checks all hosts, brings them the project's files and images, starts the services in the
-    order of depends_on, and updates replicas in turn. Each change is a numbered revision. You need ssh to the
-    hosts, as root or with sudo.
+    With --all, it checks all hosts, builds the images, brings the hosts the project's files and images,
+    starts the services in the order of depends_on, and updates replicas in turn. Each change is a numbered
+    revision. You need ssh to the hosts, as root or with sudo.
 
     Without --all, it starts only this host's part, and waits up to --timeout for dependencies on other hosts.
     Copy the files yourself, and run it on each host, starting with the one that the others depend on, such
@@ -138,10 +140,11 @@ def up(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
     service away from it, is refused before anything changes.
     """
     options = _up_options(flags)
-    if not options.all_hosts and ({*options.overwrite} - {"."} or options.use_image or options.keep_image):
-        raise WrongUsage(
-            "--overwrite PATH, --use-image and --keep-image need --all, which sends files and images"
-        )
+    needs_all = {*options.overwrite} - {"."} or options.use_image or options.keep_image or options.build_here
+    if needs_all and not options.all_hosts:
+        raise WrongUsage("--overwrite PATH, --use-image, --keep-image and --build-here need --all")
+    if options.no_build and (options.build or options.build_here):
+        raise WrongUsage("--no-build cannot be combined with --build or --build-here")
     if {*options.use_image} & {*options.keep_image}:
         raise WrongUsage("--use-image and --keep-image name the same image")
     run = _up_on_all_hosts if options.all_hosts else _up_on_this_host
@@ -216,7 +219,7 @@ def _up_on_this_host(
         made = check(read() if has_waited else source)  # the other command may have replaced the files
         dockercli.print_dns_setup_note(client)
         interrupts.treat_signals_as_ctrl_c()
-        if images.provide_local_images(command, made, build=options.build, pull=options.pull):
+        if images.provide_local_images(command, made, options):
             with contextlib.redirect_stderr(io.StringIO()):  # the warnings have been shown
                 # The volumes may have changed.
                 made = checks.make_plan(client, me, made.project, made.placement, options)

@@ -63,12 +63,12 @@ def write_project(folders, hosts, **service):
     place(folders, "balance = {app = false}", app=hosts)
 
 
-def build(folder, image, version, options=""):
-    folder(f"echo {version} >version; DOCKER_BUILDKIT=0 docker build {options} -qt {image} .")
+def build(folder, image, version):
+    folder(f"echo {version} >version; DOCKER_BUILDKIT=0 docker build -qt {image} .")
 
 
 def publish(folder, image, version):
-    build(folder, image, version, "--no-cache")  # the cache would give it the date of an earlier test's build
+    build(folder, image, version)
     folder(f"docker push -q {image} && docker rmi -f {image}")
 
 
@@ -93,15 +93,18 @@ def test_an_image_is_built_once_and_sent_only_when_it_changes(folders, builder):
     assert origin(ALL).count("sending image") == 1
     assert versions(others) == ["1", "1"]
     running = [each.containers() for each in others]
-    assert "sending image" not in origin(f"{ALL} --build")
-    assert "image" not in others[0](ALL)
-    assert "lacks the Dockerfile" in others[0].refuses(f"{ALL} --build")
-    origin.refuses(f"rm version; {ALL} --build")
+    said = origin(ALL)
+    assert "sending image" not in said
+    assert "is at revision 1" in said
+    assert "lacks the Dockerfile" in others[0].refuses(ALL)
+    assert "image" not in others[0](f"{ALL} --no-build")
+    origin.refuses(f"rm version; {ALL}")
+    origin(f"{ALL} --no-build")
     assert [each.containers() for each in others] == running
 
-    origin(f"docker tag {image} previous; echo 2 >version; {ALL} --build")
-    assert f"has another {image}" in origin.refuses(f"docker tag previous {image}; {ALL}")
-    origin(f"{ALL} --keep-image {image} && {ALL}")
+    origin(f"docker tag {image} previous; echo 2 >version; {ALL}")
+    assert f"has another {image}" in origin.refuses(f"docker tag previous {image}; {ALL} --no-build")
+    origin(f"echo 3 >version; {ALL} --keep-image {image} && {ALL} --no-build")
     assert versions(others) == ["2", "2"]
     assert marks(origin) == [[], []]
 
@@ -110,13 +113,13 @@ def test_an_image_is_built_once_and_sent_only_when_it_changes(folders, builder):
 def test_a_rollback_brings_back_an_image_that_a_build_has_replaced(folders, builder):
     origin = folders[builder]
     write_project([origin], HOSTS, build=".")
-    origin(f"echo 1 >version; {ALL}; echo 2 >version; {ALL} --build")
+    origin(f"echo 1 >version; {ALL}; echo 2 >version; {ALL}")
     for each in folders:
         each("docker image prune --force")
     origin("meshctl compose rollback 1")
     assert versions(folders) == ["1"] * 3
     running = [each.containers() for each in folders]
-    folders[1](ALL)
+    folders[1](f"{ALL} --no-build")
     assert [each.containers() for each in folders] == running
 
 
@@ -129,12 +132,47 @@ def test_a_tag_that_moves_on_the_services_host_changes_neither_it_nor_a_new_repl
     publish(origin, image, 2)
     second(f"docker pull -q {image}")
     running = second.containers()
-    assert "host2 has a newer" in origin(ALL)
+    origin(ALL)
     assert second.containers() == running
     write_project([origin], HOSTS, image=image)
     origin(ALL)
     assert versions(folders) == ["1"] * 3
     assert second(f"docker run --rm --network none {image} cat /version") == "2"
+
+
+@pytest.mark.parametrize("builder", [0, 1, 2])
+def test_an_image_gets_its_bases_new_code_and_an_unchanged_build_keeps_the_containers(folders, builder):
+    origin = folders[builder]
+    services = {"app": {"build": "app", "init": True}, "base": {"build": ".", "scale": 0}}
+    write([origin], "compose.yaml", json.dumps({"services": services}))
+    write([origin], "Dockerfile", DOCKERFILE)
+    write([origin], "app/Dockerfile", f"FROM {origin.project}-base\nENV ROLE=app\n")
+    place([origin], "balance = {app = false}", app=HOSTS)
+    origin(f"echo 1 >version; docker compose build base; echo 2 >version; {ALL}")
+    assert versions(folders) == ["2"] * 3
+    running = [each.containers() for each in folders]
+    said = origin(ALL)
+    assert (said.count("building app, base"), said.count("sending image")) == (1, 0)
+    assert "is at revision 1" in said
+    assert [each.containers() for each in folders] == running
+    image = origin(f"docker image inspect --format {{{{.Id}}}} {origin.project}-app")
+    assert origin(f"docker inspect --format {{{{.Image}}}} {origin.project}-app-1") == image
+
+
+@pytest.mark.parametrize("builder", [0, 1, 2])
+def test_plain_compose_says_that_it_does_not_build_another_hosts_service(folders, builder):
+    origin = folders[builder]
+    services = {"app": {"build": ".", "init": True}, "web": {"build": ".", "init": True}}
+    write([origin], "compose.yaml", json.dumps({"services": services}))
+    write([origin], "Dockerfile", DOCKERFILE)
+    place([origin], web=origin.host.name, app=HOSTS[builder - 1])
+    origin(f"echo 1 >version; {ALL}")
+    for variable in ("", "DOCKER_BUILDKIT=0"):
+        assert "skipped-app-run-meshctl-compose-up-all" in origin(f"{variable} docker compose build")
+    assert "no such service" in origin.refuses("docker compose stop app")
+    origin("for verb in config ps pull down 'up -d'; do docker compose $verb || exit; done")
+    assert [*origin.containers()] == ["web"]
+    assert "skipped" not in folders[builder - 1]("docker compose config")
 
 
 def test_pull_policy_build_builds_only_on_the_origin(folders):
@@ -158,7 +196,7 @@ def test_an_image_that_was_built_by_hand_is_sent(folders, builder):
     assert versions(folders) == ["1"] * 3
     origin(f"{ALL} {option}")
     assert versions(folders) == ["2"] * 3
-    build(origin, image, 1)  # from the cache, with the former date
+    build(origin, image, 1)
     origin(f"{ALL} --build")
     assert versions(folders) == ["1"] * 3
     assert "cannot pull the image" in origin.refuses(f"{ALL} --pull")
@@ -187,13 +225,13 @@ def test_a_failed_load_changes_no_container(folders):
     in_engine = "nsenter --mount --target $(ss -xlp src /var/run/docker.sock | grep -oP 'pid=\\K[0-9]+')"
     second(f"{in_engine} mount -t tmpfs -o size=1m full /run/docker-data/tmp")
     try:
-        said = origin.refuses(f"{ALL} --build")
+        said = origin.refuses(ALL)
     finally:
         second(f"{in_engine} umount /run/docker-data/tmp")
     assert "host2: docker load" in said
     assert versions(folders) == ["1"] * 3
-    assert "has another" in origin.refuses(ALL)
-    origin(f"{ALL} --build")
+    assert "has another" in origin.refuses(f"{ALL} --no-build")
+    origin(ALL)
     assert marks(origin) == [[], [], []]
 
 
@@ -202,7 +240,9 @@ def test_a_local_up_builds_and_pulls_on_request(folders):
     first = folders[0]
     image = f"{REGISTRY}/{first.project}:stable"
     write_project([first], "host1", image=image, build=".", pull_policy="missing")
-    first(f"echo 1 >version; {UP}; echo 2 >version; {UP}")
+    first.refuses(f"echo 1 >version; {UP} --no-build")
+    first.refuses(f"docker image inspect {image}")
+    first(f"{UP}; echo 2 >version; {UP}")
     assert versions([first]) == ["1"]
     publish(first, image, 3)
     first(f"echo 2 >version; {UP} --build")
@@ -231,5 +271,5 @@ def test_ps_marks_a_replica_that_plain_compose_has_changed(folders):
     second("echo 2 >version; docker compose up -d --build")
     assert marks(first) == [[], ["image"], ["environment"]]
     assert "the replicas of app differ; run meshctl compose up --all" in first("meshctl compose ps")
-    third(ALL)
+    third(f"{ALL} --no-build")
     assert marks(first) == [[], [], []]

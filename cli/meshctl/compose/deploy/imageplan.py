@@ -1,19 +1,22 @@
 """Decides which image each service gets, and which hosts build, pull or receive it. No I/O.
 
-A service keeps its image until the user asks for another. If its tag has moved on the origin, the user
-must choose.
+A service with `build` gets the image that the origin builds. Any other keeps its image until the user asks
+for another. If its tag has moved on the origin, the user must choose.
 """
 
 from collections.abc import Iterator, Mapping, Set
 from typing import Literal, NamedTuple
 
 from meshctl.compose.model.placement import format_names
+from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.model.project import Project
 from meshctl.compose.model.revision import Tag
 from meshctl.errors import Failed
 from meshctl.listing import Record
 
 UNCHANGED = "no container was changed"
+BUILD = "to build it, run the command without --no-build, --keep-image and --use-image"
+NO_BUILD = "to deploy without building, add: --no-build"
 RESTORE = "restore the former files and image yourself, and run meshctl compose up --all"
 
 
@@ -22,9 +25,9 @@ class Image(NamedTuple):
 
     digest: str  # of the layers and settings; Docker's own id depends on the host's image store
     architecture: str
-    created: float
     is_local: bool  # whether it is known to have been built or loaded, and not pulled
     id: str = ""  # Docker's own id on this host
+    is_from_compose: bool = False  # whether Compose has built it
 
 
 class Inventory(NamedTuple):
@@ -45,30 +48,31 @@ class Policy(NamedTuple):
     must_pull: bool
 
     @classmethod
-    def of(cls, config: Record, *, build: bool, pull: str | None) -> "Policy":
-        """Combine a service's configuration with the options --build and --pull."""
-        own = config.get("pull_policy")
+    def of(cls, image: str, config: Record, options: UpOptions) -> "Policy":
+        """Combine a service's configuration with the command's options."""
+        own = config.get("pull_policy", "")
+        is_periodic = options.all_hosts and own.startswith(("daily", "weekly", "every_"))
+        pull = options.pull or ("always" if is_periodic else own)
+        is_used, is_kept = image in options.use_image, image in options.keep_image
+        build = options.build or own == "build" or (options.all_hosts and not is_used)
         may_build = "build" in config
-        must_build = may_build and (build or own == "build")
-        may_pull = "image" in config and own != "never" and (pull or own) not in ("never", "build")
-        must_pull = may_pull and not must_build and (pull or own) == "always"
+        must_build = may_build and build and not (options.no_build or is_kept)
+        may_pull = "image" in config and own != "never" and pull not in ("never", "build")
+        must_pull = may_pull and pull == "always" and not (must_build or is_used or is_kept)
         return cls(may_build, must_build, may_pull, must_pull)
 
 
 class Request(NamedTuple):
     """What the user asks for, and what the hosts remember."""
 
-    build: bool = False
-    pull: str | None = None
-    use: Set[str] = frozenset()  # the names in --use-image
-    keep: Set[str] = frozenset()  # those in --keep-image
+    options: UpOptions
     recorded: Mapping[str, Mapping[str, str]] = {}  # the latest revision's images, or a rollback's
     is_binding: bool = False  # whether they count for more than the containers, as after a failure
     is_rollback: bool = False
     behind: Set[str] = frozenset()  # the hosts that lack the latest revision
     known: Set[str] = frozenset()  # the digests of all revisions' images
     seen: Mapping[str, Tag] = {}  # the origin's tags, by name
-    rebuilt: Set[str] = frozenset()  # the names of the images whose `build` section has changed
+    builders: Set[str] = frozenset()  # the hosts whose source code may be running
 
 
 class Need(NamedTuple):
@@ -86,7 +90,7 @@ class Step(NamedTuple):
     """One host's way to get an image."""
 
     host: str
-    action: Literal["build", "pull or build", "pull", "receive"]
+    action: Literal["build", "pull", "receive"]
     need: Need
     source: str = ""  # the host that sends the image
 
@@ -95,23 +99,20 @@ class Step(NamedTuple):
         return f"{self.action} image {self.need.image}" + (f" from {self.source}" if self.source else "")
 
 
-def list_needs(
-    project: Project, services: Mapping[str, list[str]], *, build: bool, pull: str | None
-) -> list[Need]:
+def list_needs(project: Project, services: Mapping[str, list[str]], options: UpOptions) -> list[Need]:
     """Return the images of the ``services`` that each host will run, and of their hooks and image volumes."""
     needs: dict[tuple[str, str], Need] = {}
     for name in project.services:
         hosts = sorted(host for host in services if name in services[host])
         for service, image, config in image_sources(project, name) if hosts else ():
-            is_periodic = config.get("pull_policy", "").startswith(("daily", "weekly", "every_"))
-            policy = Policy.of(config, build=build, pull="always" if is_periodic and not pull else pull)
+            policy = Policy.of(image, config, options)
             key = (image, config.get("platform", ""))
             need = needs.get(key, Need(*key, service, policy, [], {}))
             if policy > need.policy:  # a service that builds the image comes first
                 need = need._replace(service=service, policy=policy)
             users = need.users | ({name: hosts} if image == project.image(name) else {})
             needs[key] = need._replace(hosts=sorted({*need.hosts, *hosts}), users=users)
-    return sorted(needs.values(), key=lambda each: not each.policy.may_build)
+    return [*needs.values()]
 
 
 def image_sources(project: Project, name: str) -> Iterator[tuple[str, str, Record]]:
@@ -133,12 +134,11 @@ class Distribution:
     def __init__(
         self, need: Need, origin: str, inventories: Mapping[str, Inventory], request: Request
     ) -> None:
-        if need.image in request.use | request.keep:
-            must_build = need.policy.must_build and need.image not in request.keep
-            need = need._replace(policy=need.policy._replace(must_build=must_build, must_pull=False))
         self.need = need
         self.origin = origin
         self.request = request
+        self.is_used = need.image in request.options.use_image
+        self.is_kept = need.image in request.options.keep_image
         self.has_context = need.service in inventories[origin].buildable
         self.architectures: dict[str, str] = {}  # the one that each host needs
         self.copies: dict[str, Image] = {}  # the image to which the name leads on each host
@@ -164,14 +164,10 @@ class Distribution:
         if self.request.is_rollback and any(map(self.pinned, free)):
             raise self.lost()
         alike = [host for host in free if self.is_like_origin(host)]
-        is_building = policy.may_build and any(policy.must_build or self.lacks(host) for host in alike)
-        if is_building:
-            pulls_first = policy.may_pull and not policy.must_build
-            if not pulls_first and not self.has_context:
-                raise self.refusal(self.origin)
-            yield Step(self.origin, "pull or build" if pulls_first else "build", need)
+        if policy.must_build and alike:
+            yield Step(self.origin, "build", need)
         for host in need.hosts:
-            if is_building and host in alike:
+            if policy.must_build and host in alike:
                 if host != self.origin:
                     yield Step(host, "receive", need, self.origin)
             elif host in free and (policy.must_pull or (policy.may_pull and self._prefers_pull(host))):
@@ -186,7 +182,12 @@ class Distribution:
         need = self.need
         policy = need.policy
         others = [host for host in need.hosts if not self.is_like_origin(host)]
-        if need.image in self.request.use:
+        if policy.must_build and others != need.hosts and not self.has_context:
+            raise Failed(
+                f"{self.origin} lacks the Dockerfile to build the image of {need.service}; {UNCHANGED}",
+                f"run the command on the host that has the source code\n{NO_BUILD}",
+            )
+        if self.is_used:
             if others != need.hosts and self.origin not in self.copies and not policy.must_build:
                 raise Failed(
                     f"{self.origin} has no image {need.image}; {UNCHANGED}", "pull, load or build it"
@@ -195,14 +196,8 @@ class Distribution:
             raise Failed(
                 f"{self.origin} cannot build {need.image} for {format_names(others)}, "
                 f"whose architecture differs; {UNCHANGED}",
-                f"build or pull the new version there, and add: --use-image {need.image}",
-            )
-        elif need.image in self.request.rebuilt - self.request.keep and not (
-            policy.must_build or policy.must_pull
-        ):
-            raise Failed(
-                f"the `build` section of {need.service} has changed; {UNCHANGED}",
-                f"to build its image again, add: --build\nto keep the image, add: --keep-image {need.image}",
+                f"build or pull the new version there, and add: --use-image {need.image}\n"
+                f"to keep the running one, add: --keep-image {need.image}",
             )
 
     def _has_moved(self) -> bool:
@@ -215,20 +210,19 @@ class Distribution:
 
     def is_declined(self) -> bool:
         """Return whether the user has chosen not to deploy the origin's image."""
-        name = self.need.image
-        is_remembered = self.request.seen.get(name) == Tag(self.copies[self.origin].digest, is_declined=True)
-        return is_remembered or self.need.policy.must_pull or name in self.request.keep
+        declined = Tag(self.copies[self.origin].digest, is_declined=True)
+        return (
+            self.is_kept or self.need.policy.must_pull or self.request.seen.get(self.need.image) == declined
+        )
 
     def _is_made_by_hand(self) -> bool:
         """Return whether --build deploys the origin's image as it is."""
-        request = self.request
-        if not (request.build and self._has_moved()) or self.need.image in request.keep:
+        if not (self.request.options.build and self._has_moved()) or self.is_kept:
             return False
         own = self.copies[self.origin]
-        dates = {each.digest: each.created for found in self.running.values() for each in found}
-        # If no deployment has seen the tag, an older image may be a leftover, which ``check`` then refuses.
-        is_leftover = own.digest not in dates and any(own.created < each for each in dates.values())
-        return own.is_local and (self.need.image in request.seen or not is_leftover)
+        # If no deployment has seen the tag, nothing says that its image is new, and ``check`` refuses it.
+        is_running = own.digest in self._running_digests(self.origin)
+        return own.is_local and (self.need.image in self.request.seen or is_running)
 
     def _prefers_pull(self, host: str) -> bool:
         best = self.choice(host)
@@ -251,7 +245,7 @@ class Distribution:
             return recorded
         if policy.must_build or policy.must_pull or "@" in self.need.image:
             return None
-        if self.need.image in request.use or self._is_made_by_hand():
+        if self.is_used or self._is_made_by_hand():
             return self.copies[self.origin].digest if self.is_like_origin(host) else None
         running = self._running_digests(host)
         if len(running) == 1 and not (recorded and request.is_binding):
@@ -276,7 +270,9 @@ class Distribution:
         policy = self.need.policy
         if kept := self._find(self.pinned(host)):
             return kept
-        is_asked = policy.must_build or policy.must_pull or self.need.image in self.request.use
+        if policy.must_build and self.origin in fresh and self.is_like_origin(host):
+            return self.copies.get(self.origin)
+        is_asked = policy.must_build or policy.must_pull or self.is_used
         if "@" in self.need.image:  # `docker save` drops a pinned digest
             return self.copies.get(host)
         if host in self.copies and len(self._running_digests(host)) > 1 and not is_asked:
@@ -307,17 +303,18 @@ class Distribution:
         own = self.copies.get(host)
         if not own or own.digest == chosen.digest or own.digest in self.request.known:
             return False
-        # Before its first revision, an older image of the project's own is simply outdated.
-        is_wanted = self.need.image in {*self.request.recorded, *self.request.keep}
-        return is_wanted or own.created >= chosen.created or not own.is_local
+        if self.need.image in self.request.recorded or self.is_kept or not own.is_local:
+            return True
+        # The first revision replaces the image that the project has built or run here until now.
+        return not (own.is_from_compose or own in self.running[host])
 
     def lost(self) -> Failed:
         """Return the error for a revision's image that no host has any more."""
         what = f"no host has the image {self.need.image} that {self.need.service} ran; {UNCHANGED}"
         if self.request.is_rollback:
             return Failed(what, RESTORE)
-        option = "--build" if self.need.policy.may_build else "--pull missing"
-        return Failed(what, f"to accept the image that now has this name, add {option}")
+        hint = "to accept the image that now has this name, add --pull missing"
+        return Failed(what, BUILD if self.need.policy.may_build else hint)
 
     def refusal(self, host: str) -> Failed:
         """Return the error for a host that cannot get the image."""
@@ -326,8 +323,8 @@ class Distribution:
             what = f"{host} lacks {image}, and can neither pull it nor get it from another host"
             hint = f"check its name and root's `docker login`, or pull, load or build it on {host}"
         elif self.is_like_origin(host):
-            what = f"{self.origin} lacks the Dockerfile to build {image}"
-            hint = "run the command on the host that has the source code"
+            what = f"no host has {image}"
+            hint = RESTORE if self.request.is_rollback else BUILD
         else:
             what = (
                 f"{host} needs {image} for {self.architectures[host]}, "
@@ -343,8 +340,7 @@ class Distribution:
         if "@" in need.image:  # a digest may cover several variants
             return
         own = self.copies.get(self.origin)
-        verb = "build" if need.policy.may_build else "pull"
-        update = f"to {verb} it again for all hosts, add: --{verb}"
+        update = BUILD if need.policy.may_build else "to pull it again for all hosts, add: --pull"
         use = f"to deploy the image on {self.origin}, add: --use-image {need.image}"
         kinds = {(self.architectures[host], each.digest) for host, each in final.items()}
         if len(kinds) > len(dict(kinds)):
@@ -356,17 +352,11 @@ class Distribution:
             return
         # A tag that has not moved is merely outdated, if a revision has replaced its image.
         is_recorded = chosen == request.recorded.get(need.image, {}).get(architecture)
-        if self._has_moved() or not is_recorded or (request.build and own.is_local):
+        if self._has_moved() or not is_recorded or (request.options.build and own.is_local):
             raise Failed(
                 f"{self.origin} has another {need.image} than the one that {need.service} runs; {UNCHANGED}",
                 f"{use}\nto keep the running one, add: --keep-image {need.image}",
             )
-
-    def warnings(self, final: Mapping[str, Image]) -> Iterator[str]:
-        """Warn of the newer images that other hosts than the origin have."""
-        for host in sorted(final.keys() - {self.origin}) if not self.request.is_rollback else ():
-            if self.keeps_own_tag(host, final[host]) and self.copies[host].created >= final[host].created:
-                yield f"{host} has a newer {self.need.image}, which is not used"
 
 
 def _docker_architecture(machine: str) -> str:

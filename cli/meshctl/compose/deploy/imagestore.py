@@ -8,12 +8,11 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
-from datetime import datetime
-from pathlib import Path
 
 from meshctl import dockercli
 from meshctl.compose.deploy.dockerprocess import DockerProcess
 from meshctl.compose.deploy.imageplan import UNCHANGED, Image, Inventory
+from meshctl.compose.files.override import has_dockerfile
 from meshctl.compose.model.project import image_digest, inspect
 from meshctl.compose.remote.session import Session, operation
 from meshctl.errors import Failed
@@ -38,9 +37,7 @@ def list_images(session: Session, names: list[str]) -> Inventory:
         is_same_name = details and details["Config"]["Image"] == project.image(service)
         if is_same_name and (found := _find_image(details["Image"])):
             running.setdefault(service, []).append(found)
-    buildable = [
-        name for name, config in project.services.items() if _has_dockerfile(config.get("build", {}))
-    ]
+    buildable = [name for name, config in project.services.items() if has_dockerfile(config)]
     return Inventory(os.uname().machine, images, buildable, running)
 
 
@@ -53,9 +50,9 @@ def _describe_image(found: Record) -> Image:
     return Image(
         digest=image_digest(found),
         architecture=found["Architecture"],
-        created=datetime.fromisoformat(found["Created"]).timestamp() if found.get("Created") else 0,
         is_local=_is_local(found),
         id=found["Id"],
+        is_from_compose="com.docker.compose.project" in ((found.get("Config") or {}).get("Labels") or ()),
     )
 
 
@@ -85,18 +82,10 @@ def _containerd_command() -> list[str]:
     return ["ctr", f"--address={found['Address']}", f"--namespace={found['Namespaces']['Containers']}"]
 
 
-def _has_dockerfile(build: Record) -> bool:
-    context = Path(build.get("context", ""))
-    if not context.is_absolute():  # a URL
-        return bool(build)
-    name = "" if "dockerfile_inline" in build else build.get("dockerfile", "Dockerfile")
-    return (context / name).exists() or (context / name.lower()).exists()
-
-
 @operation
-def build_image(session: Session, service: str) -> None:
-    """Build a service's image."""
-    session.command.run("build", service)
+def build_images(session: Session, services: list[str]) -> None:
+    """Build the images of services, in Compose's order."""
+    session.command.run("build", *services)
 
 
 @operation

@@ -64,7 +64,8 @@ class Rollout:
     @property
     def _up(self) -> tuple[str, ...]:
         """Compose's subcommand. A pull_policy must not replace the images that all hosts have agreed on."""
-        return ("up", "--no-build", "--pull=never") if self.plan.all_hosts or self.options.pull else ("up",)
+        is_provided = self.plan.all_hosts or self.options.pull or self.options.no_build
+        return ("up", "--no-build", "--pull=never") if is_provided else ("up",)
 
     def run(self, remembered: Record) -> None:
         """Start this host's part on its own. Later commands use the ``remembered`` options. Raises Failed."""

@@ -49,6 +49,7 @@ class Revision(msgspec.Struct):
     jobs_since: set[str] = set()  # the jobs that later revisions have started
     fetched_since: set[str] = set()  # the files that later revisions have taken over from other hosts
     tags: Tags = {}
+    builders: set[str] | None = None  # the hosts whose source code its images may have; 0.2.2587 has None
 
 
 History = list[Revision]  # oldest first
@@ -72,6 +73,17 @@ def extend(history: History, revision: Revision) -> History:
 def since_complete(history: History) -> History:
     """Return the revisions whose containers may still run: the last complete one, and all later ones."""
     return history[max((index for index, each in enumerate(history) if each.is_complete), default=0) :]
+
+
+def builders(history: History, built: list[str]) -> set[str]:
+    """Return the hosts whose source code the ``built`` services may run."""
+    if history and history[-1].builders is not None:
+        return history[-1].builders
+    # 0.2.2587 recorded only origins, and its last build may be older than the revisions that are kept.
+    contents = (each.content for each in history)
+    versions = {str([one.images.get(one.services.get(name, "")) for name in built]) for one in contents}
+    is_older = len(versions) == 1 and history[0].number > 1
+    return {"another host"} if is_older else {each.origin for each in history}
 
 
 def rollback_target(history: History) -> Revision | None:

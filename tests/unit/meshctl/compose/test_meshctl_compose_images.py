@@ -6,14 +6,15 @@ import pytest
 
 from meshctl.compose.deploy import imagestore
 from meshctl.compose.deploy.imageplan import Distribution, Image, Inventory, Request, list_needs
+from meshctl.compose.model.plan import UpOptions
 from meshctl.compose.model.project import Project
 from meshctl.compose.model.revision import Tag
 from meshctl.errors import Failed
 
 BUILT = {"build": {}}
 NAMED = {"image": "shop-api"}
-OLD = Image("old", "amd64", 1, is_local=True)
-NEW = OLD._replace(digest="new", created=2)
+OLD = Image("old", "amd64", is_local=True)
+NEW = OLD._replace(digest="new")
 PULLED_OLD = OLD._replace(is_local=False)
 PULLED_NEW = NEW._replace(is_local=False)
 ARM = OLD._replace(digest="arm", architecture="arm64")
@@ -21,11 +22,15 @@ ARM = OLD._replace(digest="arm", architecture="arm64")
 
 def distribution(config, *, hosts="b c", context=True, running=(), kept=(), request=None, **given):
     """``given`` has the options, and the image to which the name leads on each host."""
-    request = (request or Request())._replace(build=given.get("build", False), pull=given.get("pull"))
-    request = request._replace(**{key: {"shop-api"} for key in ("use", "keep", "rebuilt") if key in given})
+    options = UpOptions(
+        all_hosts=True,
+        **{key: given[key] for key in ("build", "no_build", "pull") if key in given},
+        **{f"{key}_image": ("shop-api",) for key in ("use", "keep") if key in given},
+    )
+    request = request._replace(options=options) if request else Request(options)
     project = Project("shop", Path(), {"api": config}, {}, {}, frozenset())
     services = {host: ["api"] for host in hosts.split()}
-    (need,) = list_needs(project, services, build=request.build, pull=request.pull)
+    (need,) = list_needs(project, services, options)
     inventories = {}
     for host in ("a", "b", "c", "pi"):
         images = {need.image: given[host]} if host in given else {}
@@ -40,7 +45,7 @@ def distribution(config, *, hosts="b c", context=True, running=(), kept=(), requ
 
 
 def recording(image, **fields):
-    return Request(recorded={"shop-api": {"amd64": image.digest}}, **fields)
+    return Request(UpOptions(), recorded={"shop-api": {"amd64": image.digest}}, **fields)
 
 
 def steps(config, **given):
@@ -56,64 +61,80 @@ def chosen(config, **given):
     return " ".join(each.digest for each in final.values())
 
 
-def test_a_missing_image_is_built_once_even_if_the_origin_does_not_run_it():
+def test_an_image_is_built_once_even_if_the_origin_does_not_run_it():
     assert steps(BUILT) == "a build, b receive from a, c receive from a"
-    assert steps(BUILT | NAMED, hosts="a b") == "a pull or build, b receive from a"
+    assert steps(BUILT | NAMED, hosts="a b", a=OLD, b=OLD, pull="always") == "a build, b receive from a"
 
 
-def test_an_existing_image_is_built_only_on_request():
-    assert steps(BUILT, hosts="a", a=OLD) == ""
-    assert steps(BUILT | NAMED, hosts="a", a=OLD, build=True, pull="always") == "a build"
-    assert steps(BUILT | {"pull_policy": "build"}, hosts="a", a=OLD) == "a build"
+@pytest.mark.parametrize("option", ["no_build", "keep", "use"])
+def test_an_option_skips_the_build(option):
+    assert steps(BUILT, hosts="a", a=OLD, **{option: True}) == ""
+
+
+def test_no_build_overrides_a_pull_policy_and_builds_no_missing_image():
+    assert steps(BUILT | {"pull_policy": "build"}, hosts="a", a=OLD, no_build=True) == ""
+    assert steps(BUILT | NAMED, no_build=True) == "b pull, c pull"
+    with pytest.raises(Failed, match="no host has the image shop-api"):
+        steps(BUILT, no_build=True)
 
 
 def test_a_service_that_uses_anothers_built_image_does_not_pull_it():
     project = Project("shop", Path(), {"job": NAMED, "api": BUILT}, {}, {}, frozenset())
-    (need,) = list_needs(project, {"a": ["job"], "b": ["api"], "c": []}, build=False, pull="always")
+    (need,) = list_needs(project, {"a": ["job"], "b": ["api"], "c": []}, UpOptions(pull="always"))
     assert (need.service, need.hosts, need.policy.may_pull) == ("api", ["a", "b"], False)
 
 
 def test_an_origin_without_the_dockerfile_refuses_only_a_build():
-    assert steps(BUILT, context=False, b=NEW) == "c receive from b"
+    assert steps(BUILT, context=False, b=NEW, no_build=True) == "c receive from b"
     with pytest.raises(Failed, match="a lacks the Dockerfile"):
-        steps(BUILT, context=False, b=NEW, build=True)
+        steps(BUILT, context=False, b=NEW)
 
 
 @pytest.mark.parametrize("config", [BUILT, NAMED])
-def test_a_first_deployment_takes_the_origins_image_whatever_its_date(config):
-    assert steps(config, a=NEW, b=NEW, c=OLD) == "c receive from a"
-    assert steps(config, a=OLD, b=NEW) == "b receive from a, c receive from a"
+def test_a_first_deployment_takes_the_origins_image(config):
+    assert steps(config, a=NEW, b=NEW, c=OLD, no_build=True) == "c receive from a"
+    assert steps(config, a=OLD, b=NEW, no_build=True) == "b receive from a, c receive from a"
     with pytest.raises(Failed, match="b, c have different images"):
-        chosen(config, b=OLD, c=NEW)
+        chosen(config, b=OLD, c=NEW, no_build=True)
 
 
-def test_a_build_wins_even_if_the_cache_gives_it_an_old_date():
+def test_only_the_origins_build_is_deployed():
     assert distribution(BUILT, a=OLD, b=NEW).source_for("b", {"a"}) == "a"
+    # Another service has built the same name for its own platform.
+    assert not distribution(BUILT | {"platform": "linux/amd64"}, a=ARM, b=OLD).choice("b", {"a"})
+
+
+def test_the_first_revision_takes_over_only_a_tag_of_the_projects_own_image():
+    composed = OLD._replace(is_from_compose=True)
+    assert distribution(BUILT, b=OLD).keeps_own_tag("b", NEW)
+    assert not distribution(BUILT, b=composed).keeps_own_tag("b", NEW)
+    assert not distribution(NAMED, b=OLD, running={"b": OLD}).keeps_own_tag("b", NEW)
+    assert distribution(BUILT, b=composed, request=recording(NEW)).keeps_own_tag("b", NEW)
 
 
 def test_an_uninvolved_hosts_newer_image_is_not_used():
-    assert chosen(BUILT, hosts="b", b=OLD, c=NEW) == "old"
+    assert chosen(BUILT, hosts="b", b=OLD, c=NEW, no_build=True) == "old"
 
 
 @pytest.mark.parametrize("config", [BUILT, NAMED])
 @pytest.mark.parametrize("host", "bc")
 def test_a_service_keeps_its_image_when_another_hosts_tag_moves(config, host):
-    given = {"running": {"b": OLD}, host: NEW}
+    given = {"running": {"b": OLD}, host: NEW, "no_build": True}
     assert steps(config, **given) == "c receive from b"
     assert chosen(config, **given) == "old old"
-    found = distribution(config, **given)
-    assert [*found.warnings({host: OLD})] == [f"{host} has a newer shop-api, which is not used"]
-    assert found.keeps_own_tag(host, OLD)
+    assert distribution(config, **given).keeps_own_tag(host, OLD)
 
 
 @pytest.mark.parametrize("config", [BUILT, NAMED])
 @pytest.mark.parametrize(("own", "running"), [(NEW, OLD), (OLD, NEW), (PULLED_NEW, PULLED_OLD)])
 def test_the_user_chooses_when_the_origins_tag_moves(config, own, running):
-    given = {"hosts": "b", "a": own, "running": {"b": running}}
+    given = {"hosts": "b", "a": own, "running": {"b": running}, "no_build": True}
     with pytest.raises(Failed, match="a has another shop-api"):
         chosen(config, request=recording(running, seen={"shop-api": Tag(running.digest)}), **given)
     assert chosen(config, use=True, **given) == own.digest
-    assert chosen(config, keep=True, build=True, pull="always", **given) == running.digest
+    assert (
+        chosen(config, keep=True, build=True, pull="always", **given | {"no_build": False}) == running.digest
+    )
     unmoved = {"shop-api": Tag(own.digest)}
     assert chosen(config, request=recording(running, seen=unmoved), **given) == running.digest
     with pytest.raises(Failed, match="a has another shop-api"):  # plain Compose has changed the service
@@ -121,11 +142,10 @@ def test_the_user_chooses_when_the_origins_tag_moves(config, own, running):
 
 
 def test_build_deploys_an_image_that_was_just_made_by_hand_but_no_pulled_or_forgotten_one():
-    assert chosen(NAMED, build=True, a=NEW, running={"b": OLD}) == "new new"
     reverted = recording(NEW, seen={"shop-api": Tag("new")})
     assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}, request=reverted) == "old old"
     replaced = recording(NEW, seen={"shop-api": Tag("old")})
-    for own, request in ((PULLED_OLD, reverted), (OLD, replaced), (OLD, recording(NEW))):
+    for own, request in ((PULLED_OLD, reverted), (OLD, replaced), (OLD, recording(NEW)), (OLD, None)):
         with pytest.raises(Failed, match="a has another shop-api"):
             chosen(NAMED, build=True, a=own, running={"b": NEW}, request=request)
 
@@ -133,14 +153,6 @@ def test_build_deploys_an_image_that_was_just_made_by_hand_but_no_pulled_or_forg
 def test_build_passes_over_an_image_that_the_user_has_declined():
     request = recording(NEW, seen={"shop-api": Tag("old", is_declined=True)})
     assert chosen(NAMED, build=True, a=OLD, running={"b": NEW}, request=request) == "new new"
-
-
-def test_a_changed_build_section_needs_a_build():
-    given = {"hosts": "a", "a": OLD, "running": {"a": OLD}, "rebuilt": True}
-    with pytest.raises(Failed, match="the `build` section of api has changed"):
-        steps(BUILT, **given)
-    assert steps(BUILT, build=True, **given) == "a build"
-    assert steps(BUILT, keep=True, **given) == ""
 
 
 def test_an_update_on_the_services_own_host_is_not_undone():
@@ -152,14 +164,14 @@ def test_an_update_on_the_services_own_host_is_not_undone():
 
 def test_only_a_revision_decides_between_replicas_that_differ():
     given = {"b": OLD, "c": NEW, "running": {"b": OLD, "c": NEW}}
-    assert chosen(BUILT, request=recording(OLD), **given) == "old old"
+    assert chosen(BUILT, request=recording(OLD), no_build=True, **given) == "old old"
     with pytest.raises(Failed, match="b, c have different images"):
-        chosen(BUILT, **given)
+        chosen(BUILT, no_build=True, **given)
     assert chosen(NAMED, a=NEW, build=True, **given) == "new new"
     assert steps(NAMED, pull="always", **given) == "b pull, c pull"
 
 
-def test_build_gives_all_replicas_the_image_that_one_runs_even_if_the_cache_gave_it_an_old_date():
+def test_build_gives_all_replicas_the_image_that_one_runs():
     given = {"hosts": "a b", "a": OLD, "b": NEW, "running": {"a": OLD, "b": NEW}}
     assert chosen(NAMED, build=True, **given) == "old old"
 
@@ -176,7 +188,7 @@ def test_the_images_of_hooks_and_image_volumes_go_to_their_services_hosts():
         "volumes": [{"type": "image", "source": "seed"}, {"type": "volume", "source": "rows"}],
     }
     project = Project("shop", Path(), {"db": db, "api": BUILT, "seed": BUILT}, {}, {}, frozenset())
-    needs = list_needs(project, {"a": ["api"], "b": ["db"]}, build=False, pull=None)
+    needs = list_needs(project, {"a": ["api"], "b": ["db"]}, UpOptions())
     assert {each.image: (each.service, each.hosts, each.users) for each in needs} == {
         "postgres": ("db", ["b"], {"db": ["b"]}),
         "tools": ("db", ["b"], {}),
@@ -195,7 +207,7 @@ def test_docker_29_says_whether_an_image_was_pulled(sources, is_local):
 
 def test_a_rollback_builds_nothing_and_needs_its_image():
     config = BUILT | {"pull_policy": "build"}
-    given = {"request": recording(OLD, is_rollback=True), "a": NEW, "running": {"b": NEW}}
+    given = {"request": recording(OLD, is_rollback=True), "a": NEW, "running": {"b": NEW}, "no_build": True}
     assert steps(config, kept={"b": OLD}, **given) == "c receive from b"
     with pytest.raises(Failed, match="no host has the image shop-api"):
         steps(config, **given)
@@ -225,10 +237,12 @@ def test_without_pulls_an_image_must_come_from_another_host():
 
 def test_a_host_of_another_architecture_must_have_or_pull_the_image():
     with pytest.raises(Failed, match="for arm64, but a builds for amd64"):
-        steps(BUILT, hosts="a pi", a=NEW)
-    assert steps(BUILT | NAMED, hosts="a pi", a=NEW) == "pi pull"
+        steps(BUILT, hosts="a pi", a=NEW, no_build=True)
+    assert steps(BUILT | NAMED, hosts="a pi", a=NEW, no_build=True) == "pi pull"
     with pytest.raises(Failed, match="a cannot build shop-api for pi"):
-        steps(BUILT, hosts="a pi", pi=ARM, build=True)
+        steps(BUILT, hosts="a pi", pi=ARM)
+    for option in ("use", "keep"):
+        assert steps(BUILT, hosts="a pi", a=NEW, pi=ARM, **{option: True}) == ""
     assert steps(BUILT, hosts="a pi", pi=ARM, build=True, use=True) == "a build"
 
 

@@ -12,6 +12,7 @@ import pytest
 from meshctl.compose.checks import renames
 from meshctl.compose.deploy import conflicts, fetching, imageplan, images, revisions, rollback
 from meshctl.compose.files import inputcopies, inputdigests, inputedits, starttimes
+from meshctl.compose.model import revision
 from meshctl.compose.remote.hosts import Group
 from meshctl.errors import Failed
 from tests.support.deployhosts import Site
@@ -63,29 +64,16 @@ def choose_the_one_before(project, kept, number, choose=rollback.choose):
     return earlier[-1] if earlier and number is None else choose(project, kept, number)
 
 
-class ComparingDates(imageplan.Distribution):
-    """With --build, it skips an image that is older than the running one."""
-
-    def _is_older(self):
-        own = self.copies.get(self.origin)
-        running = (each for images in self.running.values() for each in images)
-        return self.request.build and own and any(own.created < each.created for each in running)
-
-    def _is_made_by_hand(self):
-        return not self._is_older() and super()._is_made_by_hand()
-
-    def check(self, final):
-        if not self._is_older():
-            super().check(final)
+def build_only_once(self, build=images.Images._build):
+    if not self._request.recorded:
+        build(self)
 
 
-def excuse_failed_pull(self, need, actions, provide=images.Images._pull_and_build):
+def excuse_failed_pull(self, need, pull=images.Images._pull):
     try:
-        return provide(self, need, actions)
+        return pull(self, need)
     except Failed as error:
-        if "cannot pull" in error.what and any(
-            each.is_local for each in self._find([need])[0].copies.values()
-        ):
+        if "cannot pull" in error.what and any(each.is_local for each in self._find(need).copies.values()):
             return set()
         raise
 
@@ -116,8 +104,9 @@ SAFEGUARDS = {
     "a complete revision": (rollback, "choose", choose_the_one_before, "a rollback has not restored a good"),
     "renewed certificates": (rollback, "_keep_files", nothing, "an edit is lost in rollback: certs/"),
     "a rebuilt image": (imageplan.Distribution, "check", nothing, r"\S+ is not deployed: .*, not own"),
-    "a reverted image": (images, "Distribution", ComparingDates, r"\S+ is not deployed: .*, not own"),
-    "a failed pull": (images.Images, "_pull_and_build", excuse_failed_pull, "--pull has pulled nothing"),
+    "changed source code": (images.Images, "_build", build_only_once, "shop-web is not deployed"),
+    "another builder": (revision, "builders", lambda *_: set(), "another host has built unasked"),
+    "a failed pull": (images.Images, "_pull", excuse_failed_pull, "--pull has pulled nothing"),
     "a writable folder": (inputcopies, "_is_needed", skip_writable, "a service sees another input: html"),
     "a writable file": (starttimes, "has_changed", nothing, "a service has an old input: users.yml"),
     "a checkout after a fetch": (revisions.Revisions, "check_edits", trust_fetched, "an edit is lost in up"),
