@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixture
 folders = composefolders.folders
 sshd = composefolders.sshd
 
-ALL = f"{UP} --all"
+ALL = f"{UP} --all --no-build"  # the result of a build cannot be forecast
 BOTH = ["host1", "host2"]
 PROJECT = """
 x-idle: &idle {image: busybox, init: true, command: sleep 9999}
@@ -128,7 +128,9 @@ def test_the_forecast_covers_a_takeover_a_move_and_files_on_the_origin(folders):
     check(folders, one, ALL, {f"host1 {name}": "recreate" for name in ("db", "api", "sidecar")})
     one("echo 2 >conf/a")
     check(folders, one, ALL, {"host1 api": "recreate", "host1 sidecar": "recreate"})
-    one(f"echo 'ENV A=1' >>Dockerfile; {ALL} --build")
+    one(f"echo 'ENV A=1' >>Dockerfile")
+    assert "recreate worker: its image may change" in one(f"{UP} --all --dry-run")
+    one(f"{UP} --all")
     check(folders, one, "meshctl compose rollback 2", {"host2 worker": "recreate"})
     check(folders, one, f"{ALL} --recreate db", {"host1 db": "recreate", "host2 worker": "restart"})
     one("cp -r conf same; rm -r conf; mv same conf")

@@ -123,8 +123,7 @@ volumes: {scratch: {driver_opts: {type: tmpfs, device: tmpfs, o: size=1m}}}
     write([one], "html/page", "old")
     place([one])
     one(ALL)
-    assert "add: --build" in one.refuses(f"sed -i s/old/new/ compose.yaml; {ALL}")
-    one(f"{ALL} --build")
+    one(f"sed -i s/old/new/ compose.yaml; {ALL}")
     one(f"rm -r html; mkdir html; echo new >html/page; {ALL}")
     assert one.inside("app", "echo $WORD $(cat /html/page)") == "new new"
 
