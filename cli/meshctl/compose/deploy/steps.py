@@ -9,7 +9,7 @@ from typing import NamedTuple
 from meshctl import dockercli
 from meshctl.compose.checks import checks, mountclasses, plaincompose, renames
 from meshctl.compose.deploy import snapshots
-from meshctl.compose.files import inputcopies, inputedits, inputs, mountdigests, override
+from meshctl.compose.files import inputcopies, inputedits, inputs, manifest, mountdigests, override
 from meshctl.compose.files.inputedits import Edits
 from meshctl.compose.files.inputs import Inputs
 from meshctl.compose.files.mountdigests import Trees
@@ -101,7 +101,7 @@ def check_host(session: Session, incoming: Inputs, options: UpOptions, role: Rol
     )
     removals = [*dryrun.describe_removals(plan)]
     edits: Edits = set()
-    if role is not Role.SOURCE:
+    if role is not Role.SOURCE or not manifest.read_base(plan.project.name, plan.project.folder).deployment:
         edits.update(inputedits.left_behind(incoming, plan, is_leaving=role is Role.LEAVING).items())
     if role is Role.LEAVING:
         return HostPlan([], False, [], {}, edits, set(), [], [], removals)

@@ -212,3 +212,13 @@ def test_a_copied_folder_may_become_a_file_or_link_and_a_folder_again(shop, kind
     run(shop, "up --all")
     assert seen(shop)["conf/site"] == "2"
     assert not shop.path("host2", "conf").is_symlink()
+
+
+@pytest.mark.parametrize("host", ["host1", "host2"])
+def test_a_fresh_checkout_leaves_no_edit_behind(shop, host):
+    shop.write("host1", {"placement.toml": f'default = "{host}"\n'})
+    run(shop, "up --all")
+    shop.write(host, {"certs/cert": "renewed"})
+    folder = check_out(shop, 2, {"placement.toml": f'default = "{host}"\n', ".env": "PASSWORD=2\n"})
+    assert f"{host} has its own version of certs/cert" in run(shop, "up --all", 1, folder)
+    run(shop, "up --all --overwrite certs/cert", folder=folder)
