@@ -333,8 +333,12 @@ class Rollout:
         name = container["service"]
         before = self.plan.before
         others = self.plan.placement.hosts(name) - {self.plan.me}
-        if name not in self.balanced or not others:
+        if name not in self.balanced:
             return False
+        if not others:  # a replica that is about to be removed may still serve
+            pairs = waiting.service_backend_pairs(self.client, self.plan.me, [container])
+            backends = (each for service, _ in pairs for each in service["backends"])
+            return any(each["state"] == "ready" and each["host"] != self.plan.me for each in backends)
         if self.plan.all_hosts or any(
             before.containers(one, name) or one in before.silent() for one in others
         ):
