@@ -27,6 +27,7 @@ from meshctl.listing import Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, WORD, ParsedParamType
 from meshctl.report import note
+from meshctl.table import abbreviate_names
 
 LOCK_S = 300.0  # how long `down` and `fetch` wait for a deployment
 
@@ -167,7 +168,9 @@ def _up_on_all_hosts(
         _deploy(invocation, group, Deployment(group, options), dry_run=dry_run)
 
 
-def _deploy(invocation: Invocation, group: hosts.Group, deployment: Deployment, *, dry_run: bool) -> None:
+def _deploy(
+    invocation: Invocation, group: hosts.Group, deployment: Deployment, *, dry_run: bool, **more: object
+) -> None:
     name = group.project.name
     if dry_run:
         lines = [f"{host}: {step}" for host, step in deployment.describe()]
@@ -178,6 +181,7 @@ def _deploy(invocation: Invocation, group: hosts.Group, deployment: Deployment, 
         result = {
             "hosts": [{"host": host, "services": names} for host, names in deployment.starting.items()],
             "revision": deployment.revisions.number,
+            **more,
         }
     group.disconnect()  # the workers' last lines come first
     invocation.emit({"project": name} | result, lambda: lines)
@@ -256,7 +260,9 @@ def _describe_result(project: str, host: str, services: list[str]) -> str:
 @click.argument("number", metavar="[REVISION]", type=click.IntRange(1), required=False)
 @deployment_options
 @click.option("--keep-placement", is_flag=True, help="Leave the services on the hosts that they have now.")
-@repeatable_option("--keep", type=PATH, metavar="PATH", text="Leave a mounted file or folder as it is now.")
+@repeatable_option(
+    "--keep", type=PATH, metavar="PATH", text="Leave a mount or environment file as it is now."
+)
 @click.pass_context
 def roll_back(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
     """Undo a failed deployment, or go back to a revision.
@@ -272,7 +278,12 @@ def roll_back(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
     choice = rollback.Choice(*(flags[name] for name in rollback.Choice._fields))
     with hosts.start(ctx.obj.socket) as group:
         restored = rollback.restore(group, Selection.of(ctx), choice)
-        _deploy(ctx.obj, group, Deployment(group, options, restored), dry_run=dry_run)
+        deployment = Deployment(group, options, restored)
+        try:
+            _deploy(ctx.obj, group, deployment, dry_run=dry_run, rewritten=restored.rewritten)
+        finally:
+            if deployment.revisions.holders and restored.rewritten:
+                note(f"rewritten or deleted on this host: {abbreviate_names(restored.rewritten, 30)}")
 
 
 @compose.command()

@@ -128,7 +128,7 @@ def test_the_forecast_covers_a_takeover_a_move_and_files_on_the_origin(folders):
     check(folders, one, ALL, {f"host1 {name}": "recreate" for name in ("db", "api", "sidecar")})
     one("echo 2 >conf/a")
     check(folders, one, ALL, {"host1 api": "recreate", "host1 sidecar": "recreate"})
-    one(f"echo 'ENV A=1' >>Dockerfile")
+    one("echo 'ENV A=1' >>Dockerfile")
     assert "recreate worker: its image may change" in one(f"{UP} --all --dry-run")
     one(f"{UP} --all")
     check(folders, one, "meshctl compose rollback 2", {"host2 worker": "recreate"})

@@ -66,6 +66,39 @@ def test_a_rollback_restores_files_and_variables_but_no_data(folders):
     assert two.run("su nobody -s /bin/sh -c 'grep -rs PASSWORD /var/lib/meshd-compose'").stdout == ""
 
 
+@pytest.mark.also_docker26
+def test_a_rollback_gives_the_services_the_values_of_the_kept_environment_files(folders):
+    one, two, _ = folders
+    app = """services:
+  app:
+    <<: *idle
+    command: sh -c 'test %s = good && exec sleep 9999'
+    environment: ["URL=db:${PASSWORD}", VERSION]
+    env_file: [linked.env, {path: extra.env, required: false}]
+    volumes: ["./conf:/conf:ro"]
+"""
+    write_project(one, app % "good")
+    write([one], "conf/a", "1")
+    one("mkdir keys; echo KEY=revoked >keys/app.env; chmod 600 keys/app.env; ln -s keys/app.env linked.env")
+    one(f"VERSION=1 {ALL}")
+    write_project(one, app % "bad")
+    one("echo KEY=fresh >keys/app.env; echo EXTRA=added >extra.env; echo PASSWORD=new >.env")
+    one.refuses(f"VERSION=2 {ALL}")
+    assert "extra.env has gained the key EXTRA" in one.refuses(ROLLBACK)
+    said = one.refuses(f"{ROLLBACK} --keep extra.env")
+    assert "keys/app.env is private, and KEY has changed" in said
+    assert "fresh" not in said
+
+    said = one(f"{ROLLBACK} --keep extra.env --keep keys --keep .env --json 2>/dev/null")
+    assert json.loads(said)["rewritten"] == ["compose.yaml"]
+    assert inside(two, "echo $VERSION $KEY $EXTRA $URL") == "1 fresh added db:new"
+    running = two.containers()
+    one(f"VERSION=1 {ALL}")
+    assert two.containers() == running
+    one(f"{ROLLBACK} 1 --overwrite .")
+    assert inside(two, "echo $KEY $EXTRA $URL") == "revoked db:old"
+
+
 def test_an_origin_must_first_fetch_a_revision_or_an_edit(folders):
     one, two, three = folders
     write_project(one, APP % "'./certs:/certs:ro'")

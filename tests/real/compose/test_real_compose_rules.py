@@ -1,5 +1,6 @@
 """After exit code 0, the hosts run what was deployed, and ordinary days need no flag. With the real Compose."""
 
+import json
 import re
 import shlex
 from contextlib import ExitStack
@@ -39,7 +40,7 @@ secrets: {password: {file: password}, token: {environment: VERSION}}
 def test_the_guides_script_deploys_each_good_commit_and_keeps_the_last_one_running(folders):
     one, two, _ = folders
     write([one], "compose.yaml", HEAD + RELEASED)
-    write([one], ".gitignore", "compose.override.yml\nupstream")
+    write([one], ".gitignore", "compose.override.yml\nupstream\n.env")
     place([one], app="host2")
     git = "git -c user.name=test -c user.email=test@example.com"
     one(f"git init -qb main && git add . && {git} commit -qm start && git clone -q . upstream")
@@ -63,6 +64,19 @@ def test_the_guides_script_deploys_each_good_commit_and_keeps_the_last_one_runni
     assert release("ENV A=2") == (True, good := running())
     assert "exported variable VERSION" in one.refuses(ALL)
     assert (running(), one.containers()) == (good, database)
+
+    one("echo TOKEN=new >.env")
+    assert not release(command="false")[0]
+    assert (running(), one("cat .env")) == (good, "TOKEN=new")
+    one(f"cd upstream; {git} revert --no-edit HEAD; sh -c {shlex.quote(f'cd ..; {SCRIPT}')}")
+    assert running() == one("git rev-parse --short HEAD")
+
+    number = json.loads(one("meshctl compose ps --json 2>/dev/null"))[0]["revision"]
+    assert release("ENV A=3")[0]
+    assert "on this host: compose.yaml" in one(f"meshctl compose rollback {number}")
+    assert "add: --overwrite compose.yaml" in one.refuses(f"VERSION=next {ALL}")
+    assert release("ENV A=4") == (True, running())
+    assert two("cat compose.yaml") == one("cat upstream/compose.yaml")
 
 
 @pytest.mark.parametrize("before", ["true", "docker compose up -d"])

@@ -227,7 +227,7 @@ def check_rewritten_files(session: Session, kept: History, overwrite: tuple[str,
     if names := conflicts.unconfirmed(stale, session.inputs.folder, overwrite):
         raise Failed(
             f"a rollback has rewritten or deleted {abbreviate_names(names)}; no container was changed",
-            "restore the current version, as with: git checkout -- FILE\n"
+            "restore the current version, as with `git checkout -- FILE`, or delete a file that is obsolete\n"
             f"to deploy the rolled-back version, add: {conflicts.flags(names)}",
         )
 
