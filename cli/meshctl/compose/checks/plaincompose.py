@@ -19,9 +19,7 @@ def check(command: Compose, remembered: Record, given: Selection, exported: Mapp
     plain = _plain_command(command, remembered, given)
     # The user's own environment, except for the variables that choose and configure Docker.
     variables = dict.fromkeys(os.environ) | dict(exported)
-    with references._environment(
-        {k: v for k, v in variables.items() if not references.RESERVED.fullmatch(k)}
-    ):
+    with references.environment({k: v for k, v in variables.items() if not references.RESERVED.fullmatch(k)}):
         wanted = plain.config()
     if keys := [*_differing_keys(wanted, command.config())]:
         raise refusal(

@@ -106,12 +106,12 @@ class References:
 
     def _paths(self, command: Compose, base: Path, value: object) -> list[Path]:
         names = self._expand(command, value)
-        with _environment(self.variables()):
+        with environment(self.variables()):
             return [_join(base, os.path.expanduser(name)) for name in names]
 
     def _expand(self, command: Compose, value: object) -> list[str]:
         texts = [each for each in _list(value) if isinstance(each, str)]
-        with _environment(self.variables()):
+        with environment(self.variables()):
             return [each for each in interpolate(command, texts) if each]
 
 
@@ -197,7 +197,7 @@ def _yaml_values(events: Iterator[Any], anchors: Record) -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def _environment(variables: Mapping[str, str | None]) -> Iterator[None]:
+def environment(variables: Mapping[str, str | None]) -> Iterator[None]:
     """Apply variables for a while. As arguments of `env`, they would show in the process list."""
     before = dict(os.environ)
     os.environ.setdefault("DOCKER_CONFIG", os.path.expanduser("~/.docker"))
