@@ -1,6 +1,5 @@
 """A deployment compares its containers with the project, and recreates or reports those that differ."""
 
-
 import pytest
 
 from meshctl.compose.files import inputmounts
