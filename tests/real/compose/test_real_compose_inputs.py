@@ -141,3 +141,43 @@ def test_data_stays_on_its_host_and_each_refusals_hint_works(folders):
     one(ALL)
     assert two.inside("web", "echo $(cat /run/secrets/id) /site/*") == "2 /site/index.html"
     two("test ! -e rows")
+
+
+@pytest.mark.also_docker26
+def test_a_checkout_above_the_folder_is_deployed_from_each_new_path(folders):
+    one, two, _ = folders
+    mounts = f'["../conf:/conf:ro", "../site.conf:/site.conf:ro", "/var/run/{one.project}/cert:/cert:ro"]'
+    services = f"services: {{web: {{<<: *idle, environment: [TOKEN], volumes: {mounts}}}}}"
+    placement = 'default = "host1"\n[services]\nweb = ["host1", "host2"]\n'
+
+    def check_out(release):
+        write([one], f"{release}/app/compose.yaml", f"name: {one.project}\n{HEAD}{services}")
+        write([one], f"{release}/app/placement.toml", placement)
+        one(f"cd {release}; mkdir -p conf; echo {release} | tee conf/a site.conf")
+
+    def seen():
+        (text,) = {
+            each("docker exec $(docker ps -q) sh -c 'echo $TOKEN $(cat /conf/a /site.conf /cert)'")
+            for each in (one, two)
+        }
+        return text
+
+    one("echo cert >cert")
+    check_out("1")
+    said = one.refuses(f"cd 1/app; TOKEN=token {ALL}")
+    line = f'copy = ["/var/run/{one.project}/cert"]'
+    assert line in said
+    placement = f"{line}\n{placement}"
+    check_out("1")
+    one(f"cd 1/app; TOKEN=token {ALL}")
+    assert seen() == "token 1 1 cert"
+    one(f"cd 1/app; echo TOKEN=token >.env; echo edited | tee ../conf/a ../site.conf; {ALL}")
+    assert seen() == "token edited edited cert"
+    one("cd 1/app; meshctl compose rollback 1")
+    assert seen() == "token 1 1 cert"
+    check_out("2")
+    one(f"cd 2/app; TOKEN=token {ALL}")
+    assert seen() == "token 2 2 cert"
+    assert "lacks revision" in one.refuses(f"cd 1/app; TOKEN=token {ALL}")
+    one("cd 2/app; meshctl compose rollback 3")
+    assert seen() == "token 1 1 cert"

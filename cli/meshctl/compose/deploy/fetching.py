@@ -173,10 +173,8 @@ def _plan_merge(base: Manifest, offer: Offer, folder: Path) -> list[Change]:
         present = inputfiles.read(path, folder)
         change = Change(path, inputedits.display_name(key, str(folder)), present, wanted, common.get(key))
         if not wanted:
-            is_mirrored = is_within(path, inputs.mirrored | inputs.forbidden) and not is_within(
-                path, inputs.per_host
-            )
-            if key in common and change.discards_content and is_mirrored and is_within(path, inputs.roots()):
+            is_mirrored = is_within(path, inputs.mirrored | inputs.forbidden)
+            if key in common and change.discards_content and is_mirrored and inputs.may_delete(path):
                 changes.append(change)
         elif not present:
             if has_lost_files or wanted.digest != common.get(key) or _has_news_below(path, offer, common):

@@ -16,6 +16,7 @@ from meshctl.compose.files.selection import Selection
 from meshctl.compose.local import lock
 from meshctl.compose.model import placement, revision
 from meshctl.compose.model.data import refusal
+from meshctl.compose.model.paths import moved
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.revision import History, Revision
 from meshctl.compose.remote import hosts
@@ -109,17 +110,23 @@ def load_revision(session: Session, project: str, folder: Path, choice: Choice) 
         holders = format_names({*target.hosts, target.origin})
         hint = f"only {holders} got them, and `down` keeps only those of the last complete revision"
         raise refusal(f"this host lacks the files of revision {target.number}", hint)
-    if os.path.realpath(target.content.folder) != os.path.realpath(folder):
-        what = f"revision {target.number} was deployed from {target.content.folder}"
-        raise refusal(what, "run the command in that folder; if it has been renamed, give it that name again")
-    deployed = (snapshots.read(project, kept[-1].id) or snapshot).inputs
+    former = snapshot.source.project.folder
+    if former.resolve() != folder.resolve() and not (former / placement.FILE).exists():
+        what = f"revision {target.number} was deployed from {former}, which is gone"
+        raise refusal(what, "give the folder that name again, or check out the project there")
+    latest = (snapshots.read(project, kept[-1].id) or snapshot).inputs
+    deployed = latest.moved_to(str(former))
+    # Another checkout has the same files at the same relative paths, also above the project's folder.
+    for path, entry in latest.files.items():
+        deployed.files.setdefault(os.path.normpath(former / os.path.relpath(path, latest.folder)), entry)
     _check_unsaved_mounts(target, kept[-1], choice.keep, envfiles.find(snapshot.inputs, deployed))
     if envfiles.protect(snapshot.inputs, deployed, choice.keep, choice.overwrite):
         hosts.set_project(session, snapshot.source)  # for its exported variables
         snapshot = snapshot._replace(source=envfiles.resolve(*snapshot))
-    _keep_files(snapshot, choice, kept[-1], {*target.fetched_since, *manifest.read(project).fetched})
+    running = deployed.digests() | kept[-1].content.files
+    _keep_files(snapshot, choice, running, {*target.fetched_since, *manifest.read(project).fetched})
     note(f"rolling back to revision {target.number}")
-    source, inputs = _with_current_placement(session, snapshot) if choice.keep_placement else snapshot
+    source, inputs = _with_placement(session, snapshot, folder) if choice.keep_placement else snapshot
     hosts.set_project(session, source)
     changes = inputcopies.plan_changes(inputs, manifest.locate(project, folder))
     rewritten = sorted(each.name for each in changes if each.changes_files)
@@ -147,12 +154,12 @@ def _check_unsaved_mounts(target: Revision, latest: Revision, keep: Collection[s
         )
 
 
-def _keep_files(snapshot: Snapshot, choice: Choice, latest: Revision, fetched: Collection[str]) -> None:
+def _keep_files(snapshot: Snapshot, choice: Choice, latest: dict[str, str], fetched: Collection[str]) -> None:
     """Take today's version of the mounts in --keep. Raises Failed if another one may have been renewed."""
     source, inputs = snapshot
     folder = Path(inputs.folder)
     before = inputs.digests()
-    replaced = {key for key, digest in latest.content.files.items() if before.get(key, digest) != digest}
+    replaced = {key for key, digest in latest.items() if before.get(key, digest) != digest}
     unsure = set()
     single: dict[str, set[str]] = {}  # the services of each changed mount of one file
     copied = msgspec.structs.replace(source.placement, copy=(*inputs.mounts,))
@@ -167,17 +174,15 @@ def _keep_files(snapshot: Snapshot, choice: Choice, latest: Revision, fetched: C
         lost = {key: inputs.files[key] for key in replaced - changed.keys() if Path(key).is_relative_to(root)}
         for key, each in (changed | lost).items():
             is_private = key in inputs.secrets | now.secrets or each.content.startswith(PEM)
-            if is_private or each.is_rewritable or key in fetched or folder not in Path(key).parents:
+            is_in_checkout = folder in Path(key).parents or (mount.store.is_relative and root == mount.path)
+            if is_private or each.is_rewritable or key in fetched or not is_in_checkout:
                 unsure.add(path)
         if (changed or lost) and not mount.path.is_dir():
             single[path] = mount.store.users
         if conflicts.unconfirmed([path], inputs.folder, choice.keep):
             continue
         if lost:
-            raise refusal(
-                f"this host lacks the version of {mount.store.name} in revision {latest.number}",
-                "copy it here from another of the project's hosts",
-            )
+            raise refusal(f"{path} lacks the deployed version", "copy it from another host or folder")
         if now.files:
             others = {key: each for key, each in inputs.files.items() if not Path(key).is_relative_to(root)}
             inputs.files = now.files | others | changed
@@ -193,17 +198,18 @@ def _keep_files(snapshot: Snapshot, choice: Choice, latest: Revision, fetched: C
         )
 
 
-def _with_current_placement(session: Session, snapshot: Snapshot) -> Snapshot:
+def _with_placement(session: Session, snapshot: Snapshot, folder: Path) -> Snapshot:
     source, inputs = snapshot
-    path = source.project.folder / placement.FILE
+    path = folder / placement.FILE
     now = placement.read(path, session.me)
     old = source.placement
     if (now.per_host, now.copy, now.data) != (old.per_host, old.copy, old.data):
         what = "the placement now gives the mounts other classes"
         raise refusal(what, "restore per_host, copy and data in it, or omit --keep-placement")
-    for each in {path, path.resolve()}:
-        if (entry := inputfiles.read(each, source.project.folder)) and str(each) in inputs.files:
-            inputs.files[str(each)] = entry
+    for each in {path, inputmounts.resolve(path, folder)}:
+        key = moved(str(each), str(folder), inputs.folder)
+        if (entry := inputfiles.read(each, folder)) and key in inputs.files:
+            inputs.files[key] = entry
     return Snapshot(source._replace(placement=now), inputs)
 
 

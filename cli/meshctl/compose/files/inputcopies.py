@@ -165,10 +165,9 @@ def plan_changes(inputs: Inputs, last: Manifest) -> list[Change]:
 def _obsolete_paths(inputs: Inputs, last: Manifest) -> set[str]:
     folder = Path(inputs.folder)
     found = forbidden_files(inputs)
-    roots = inputs.roots()
     for path in map(Path, last.digests.keys() - inputs.files.keys()):
-        is_deleted = is_within(path, inputs.mirrored) and not is_within(path, inputs.per_host)
-        if is_deleted and is_within(path, roots) and inputmounts.resolve(path.parent, folder) == path.parent:
+        is_deleted = is_within(path, inputs.mirrored) and inputs.may_delete(path)
+        if is_deleted and inputmounts.resolve(path.parent, folder) == path.parent:
             found.add(str(path))
     for root in inputs.mirrored & inputs.files.keys():
         extra = inputedits.list_files(root, inputs.per_host) - inputs.files.keys()

@@ -49,9 +49,10 @@ class Inputs(msgspec.Struct):
         """Return the files and mounted folders that each host has after the installation."""
         return frozenset(self.mounts).union(path for path, entry in self.files.items() if not entry.is_folder)
 
-    def roots(self) -> set[str]:
-        """Return the folders in which a deployment may delete files: the project's, and the copied ones."""
-        return {self.folder} | (self.mirrored & self.files.keys())
+    def may_delete(self, path: Path) -> bool:
+        """Return whether a path is in the project's folder or a copied one, and is not each host's own."""
+        roots = {self.folder} | (self.mirrored & self.files.keys())
+        return is_within(path, roots) and not is_within(path, self.per_host)
 
     def digests(self) -> dict[str, str]:
         """Return the digest of each path."""
@@ -89,9 +90,7 @@ def collect(
     try:
         _add_compose_files(inputs, command, project, variables)
         main = (project.folder / command.files[0]).stat()
-        inputs.team_gid = (
-            main.st_gid if main.st_mode & (stat.S_IRGRP | stat.S_IROTH) == stat.S_IRGRP else None
-        )
+        inputs.team_gid = main.st_gid if main.st_mode & 0o044 == stat.S_IRGRP else None
         for mount in inputmounts.find(project, placement):
             add_mount(inputs, mount)
         _add_writable_mounts(inputs, project, placement)

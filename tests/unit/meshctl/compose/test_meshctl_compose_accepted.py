@@ -130,7 +130,7 @@ def test_a_relative_mount_above_the_folder_is_deployed(shop, host, source):
         shop.write("host1", {"../conf/site": text})
         run(shop, "up --all")
         assert seen(shop, host)["../conf/site"] == text
-    run(shop, "rollback 2 --overwrite ../conf")
+    run(shop, "rollback 2")
     assert seen(shop, host)["../conf/site"] == "1"
 
 
@@ -222,3 +222,28 @@ def test_a_fresh_checkout_leaves_no_edit_behind(shop, host):
     folder = check_out(shop, 2, {"placement.toml": f'default = "{host}"\n', ".env": "PASSWORD=2\n"})
     assert f"{host} has its own version of certs/cert" in run(shop, "up --all", 1, folder)
     run(shop, "up --all --overwrite certs/cert", folder=folder)
+
+
+def test_a_rollback_in_a_new_checkout_returns_to_the_former_folder(shop):
+    folder = check_out(shop, 2, {"certs/cert": "crashes!", "placement.toml": 'default = "host3"\n'})
+    run(shop, "up --all", 1, folder)
+    run(shop, "rollback --keep-placement", folder=folder)
+    assert seen(shop, "host3")["certs/cert"] == "old"
+    assert shop.path("host1", "../2/shop/certs/cert").read_text() == "crashes!"
+    run(shop, "up --all", folder=check_out(shop, 3, {"certs/cert": "new"}))
+    assert seen(shop)["certs/cert"] == "new"
+    shutil.rmtree(shop.path("host1", ""))
+    assert "was deployed from /shop" in run(shop, "rollback 1", 1, "3/shop")
+
+
+@pytest.mark.parametrize("name", ["certs/cert", "../conf/key", ".env", "../prod.env"])
+def test_a_rollback_to_a_former_folder_asks_about_a_secret_that_has_changed(shop, name):
+    files = {"compose.yaml": with_mount("../conf"), "../conf/key": "", "../prod.env": "PASSWORD=1\n"}
+    for number in (2, 3):
+        folder = check_out(shop, number, files | {name: f"PASSWORD={number}\n"})
+        shop.path("host1", f"../{folder}/{name}").chmod(0o600)
+        run(shop, f"up --all --env-file {name if 'env' in name else '.env'}", folder=folder)
+    refusal = run(shop, "rollback 2", 1, folder)
+    (hint,) = (each for each in refusal.splitlines() if "to roll it back too" in each)
+    run(shop, f"rollback 2 {hint.partition('add: ')[2].replace(' /', f' {shop.site.disk}/')}", folder=folder)
+    assert "PASSWORD=2\n" in seen(shop).values()

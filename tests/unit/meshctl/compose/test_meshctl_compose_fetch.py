@@ -125,7 +125,7 @@ def test_a_rollback_notices_a_renewal_that_only_another_host_still_has(shop, los
     if loss == "clean":
         shutil.rmtree(shop.path("host1", "certs"))
     assert "may have renewed it" in shop.run("host1", "rollback 1", 1)
-    assert "lacks the version of ./certs" in shop.run("host1", "rollback 1 --keep certs", 1)
+    assert "/shop/certs lacks the deployed version" in shop.run("host1", "rollback 1 --keep certs", 1)
 
 
 def test_a_rollback_does_not_undo_an_older_failure_after_a_refused_deployment(shop):
