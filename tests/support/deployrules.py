@@ -52,7 +52,7 @@ INPUTS = {
     "mail": (),
 }
 EDITABLE = (*INPUTS["web"], *INPUTS["proxy"], REWRITTEN)
-RENEWABLE = (*CERTIFICATE, "secrets/key", "html/page", REWRITTEN)  # a rollback must ask about these
+RENEWABLE = (*CERTIFICATE, *SECRETS, "html/page", REWRITTEN)  # a rollback must ask about these
 FILES = (*EDITABLE, "compose.yaml", "placement.toml")
 EDIT = re.compile(r"edit\d+")
 

@@ -91,7 +91,7 @@ class User:
         if not in_place:
             path.unlink(missing_ok=True)
         path.write_text(text)
-        if name == "certs/key":
+        if name in ("certs/key", ".env"):
             path.chmod(0o600)
 
     def edit(self, host, name=None, ending=""):

@@ -10,7 +10,7 @@ import re
 import pytest
 
 from meshctl.compose.checks import renames
-from meshctl.compose.deploy import conflicts, fetching, imageplan, images, revisions, rollback
+from meshctl.compose.deploy import conflicts, envfiles, fetching, imageplan, images, revisions, rollback
 from meshctl.compose.files import inputcopies, inputdigests, inputedits, starttimes
 from meshctl.compose.model import revision
 from meshctl.compose.remote.hosts import Group
@@ -102,6 +102,7 @@ SAFEGUARDS = {
     "a missing variable": (conflicts, "check_settings", forget_settings("variables"), "VERSION has changed"),
     "a missing option": (conflicts, "check_settings", forget_settings("options"), "MODE has changed"),
     "a complete revision": (rollback, "choose", choose_the_one_before, "a rollback has not restored a good"),
+    "private environment files": (envfiles, "protect", nothing, "an edit is lost in rollback: .env"),
     "renewed certificates": (rollback, "_keep_files", nothing, "an edit is lost in rollback: certs/"),
     "a rebuilt image": (imageplan.Distribution, "check", nothing, r"\S+ is not deployed: .*, not own"),
     "changed source code": (images.Images, "_build", build_only_once, "shop-web is not deployed"),
