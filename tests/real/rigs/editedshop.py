@@ -33,7 +33,6 @@ class EditedShop:
         self.name = name = self.origin.project
         self.outside = (f"../{name}-shared", f"/etc/ssl/certs/{name}.crt")
         self.numbers = itertools.count()
-        self.log = []
         self.flags = []  # those that the next deployment needs
         self.exported = "first"
         self.revisions = {}  # what the twin has seen, by number
@@ -78,8 +77,8 @@ class EditedShop:
 
     def _type(self, line, host=None):
         host = host or self.origin
-        self.log.append(f"{host.host.name}# {line}")
-        self.log.append(said := host(line))
+        print(f"{host.host.name}# {line}")
+        print(said := host(line))
         return said
 
     def _host_of(self, service):
@@ -193,22 +192,19 @@ class EditedShop:
     def repeat(self):
         before = [each.containers() for each in self.hosts]
         said = self._type(self._up())
-        assert [each.containers() for each in self.hosts] == before, self.history()
-        assert "draining" not in said, self.history()
+        assert [each.containers() for each in self.hosts] == before
+        assert "draining" not in said
 
     def fail_and_roll_back(self):
         """Deploy a release that crashes, restart the hosts' containers, and roll back."""
         self._write("conf/a", self._text(), in_place=True)
         self._write("app/code", CRASH, in_place=False)
         self._write("bound/a", self._text(), in_place=False)
-        self.log.append(self.origin.refuses(self._up()))
+        print(self.origin.refuses(self._up()))
         self.restart_a_host()
         self._type("meshctl compose rollback --timeout 90s")
         self._compare(self.revisions[max(self.revisions)])
         self.check_out()
-
-    def history(self):
-        return "\n".join(filter(None, self.log))
 
     def _run_twin(self):
         paths = " ".join(f"$(realpath {each})" for each in (".", *self.outside))
@@ -231,7 +227,7 @@ class EditedShop:
             for host in HOSTS
             if host in self.placed[service]
         }
-        assert found == wanted, self.history()
+        assert found == wanted
 
 
 EDITS = [
@@ -269,7 +265,7 @@ def _observe(folder):
     found = []
     for each in json.loads(folder("docker ps -aq | xargs -r docker inspect") or "[]"):
         script = f"timeout 20 sh -c 'until [ -e /seen ]; do sleep 0.1; done'; cat /seen; echo ===; {LOOK}"
-        at_start, now = folder(f"docker exec {each['Id']} sh -c {shlex.quote(script)}").split("===")
+        at_start, now = folder(f"docker exec {each['Name'][1:]} sh -c {shlex.quote(script)}").split("===")
         view = {
             "at the start": at_start.splitlines(),
             "now": now.strip().splitlines(),
