@@ -197,9 +197,9 @@ class EditedShop:
 
     def fail_and_roll_back(self):
         """Deploy a release that crashes, restart the hosts' containers, and roll back."""
-        self._write("conf/a", self._text(), in_place=True)
+        self._edit("conf/a")
+        self._edit("bound/a")
         self._write("app/code", CRASH, in_place=False)
-        self._write("bound/a", self._text(), in_place=False)
         print(self.origin.refuses(self._up()))
         self.restart_a_host()
         self._type("meshctl compose rollback --timeout 90s")
