@@ -173,7 +173,7 @@ def test_a_checkout_above_the_folder_is_deployed_from_each_new_path(folders):
     assert seen() == "token 1 1 cert"
     one(f"cd 1/app; echo TOKEN=token >.env; echo edited | tee ../conf/a ../site.conf; {ALL}")
     assert seen() == "token edited edited cert"
-    one("cd 1/app; meshctl compose rollback 1")
+    one("cd 1/app; meshctl compose rollback 1 --overwrite .env")
     assert seen() == "token 1 1 cert"
     check_out("2")
     one(f"cd 2/app; TOKEN=token {ALL}")
