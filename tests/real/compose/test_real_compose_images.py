@@ -175,6 +175,15 @@ def test_plain_compose_says_that_it_does_not_build_another_hosts_service(folders
     assert "skipped" not in folders[builder - 1]("docker compose config")
 
 
+def test_the_generated_file_in_a_build_context_recreates_no_container(folders):
+    origin = folders[0]
+    write_project([origin], "host2", build=".")
+    origin.refuses(ALL)  # it lacks the file `version`
+    origin("test ! -e compose.override.yml && echo 1 >version && echo 'COPY . /app' >>Dockerfile")
+    origin(ALL)
+    assert "is at revision 1" in origin(ALL)
+
+
 def test_pull_policy_build_builds_only_on_the_origin(folders):
     write_project(folders[:1], HOSTS, build=".", pull_policy="build")
     for version in "12":

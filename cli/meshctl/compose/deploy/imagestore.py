@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from meshctl import dockercli
 from meshctl.compose.deploy.dockerprocess import DockerProcess
 from meshctl.compose.deploy.imageplan import UNCHANGED, Image, Inventory
-from meshctl.compose.files.override import has_dockerfile
+from meshctl.compose.files.override import generated_loader_files, has_dockerfile, write_loader
 from meshctl.compose.model.project import image_digest, inspect
 from meshctl.compose.remote.session import Session, operation
 from meshctl.errors import Failed
@@ -83,9 +83,13 @@ def _containerd_command() -> list[str]:
 
 
 @operation
-def build_images(session: Session, services: list[str]) -> None:
+def build_images(session: Session, services: list[str], remembered: Record) -> None:
     """Build the images of services, in Compose's order."""
-    session.command.run("build", *services)
+    with contextlib.ExitStack() as stack:
+        # A build context may include the loader. If that came only later, the next build would differ.
+        if not generated_loader_files(session.command.folder):
+            stack.callback(write_loader(session.command, remembered, session.project.name).unlink)
+        session.command.run("build", *services)
 
 
 @operation

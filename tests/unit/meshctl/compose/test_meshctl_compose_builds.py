@@ -1,6 +1,7 @@
 """Which host may build a project's images, on simulated hosts."""
 
 import json
+import shutil
 
 import pytest
 
@@ -44,6 +45,17 @@ def test_a_build_on_another_host_needs_its_own_option(built):
     built.run("host2", "up --all")
     assert code(built) == "old"
     assert "built on host2" in built.run("host1", "up --all", 1)
+
+
+def test_a_stale_second_checkout_on_the_same_host_needs_that_option_too(built):
+    shutil.copytree(built.path("host1", ""), built.path("host1", "../copy/shop"))
+    built.write("host1", {"src/Dockerfile": "newer"})
+    built.run("host1", "up --all")
+    host = built.site.hosts["host1"]
+    assert "built on host1 in /shop" in built.site.meshctl(host, "copy/shop", "up", "--all").output
+    assert code(built) == "newer"
+    assert built.site.meshctl(host, "copy/shop", "up", "--all", "--build-here").status == 0
+    assert code(built) == "new"
 
 
 def test_the_builder_outlasts_rollbacks_and_deployments_without_a_build(built):
