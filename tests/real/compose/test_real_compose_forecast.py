@@ -134,11 +134,11 @@ def test_the_forecast_covers_a_takeover_a_move_and_files_on_the_origin(folders):
     check(folders, one, "meshctl compose rollback 2", {"host2 worker": "recreate"})
     check(folders, one, f"{ALL} --recreate db", {"host1 db": "recreate", "host2 worker": "restart"})
     one("cp -r conf same; rm -r conf; mv same conf")
-    assert "recreate api: a mounted file or folder was replaced" in one(f"{ALL} --dry-run")
+    assert "recreate api: it has a former" in one(f"{ALL} --dry-run")
     one(ALL)
     assert one.inside("api", "cat /conf/a") == "2"
     write([one], "compose.override.yaml", "networks: {default: {name: renamed}}")
-    assert "recreate db: Compose may attach another" in one(f"{ALL} --dry-run")
+    assert "recreate db: it has the network" in one(f"{ALL} --dry-run")
     write([one], "compose.override.yaml", "services: {db: {memswap_limit: -1}}")
     assert "recreate db: its settings may have changed" in one(f"{ALL} --dry-run")
     one("rm compose.override.yaml")

@@ -51,17 +51,19 @@ def test_a_project_is_deployed_and_updated(folders, release):
     write([origin], "web.env", "MODE=live")
     place([origin], web=["host1", "host2"], db="host2")
 
-    def deploy(version):
-        origin(f"VERSION={version} TOKEN=secret{version} {ALL}")
+    def deploy(version, drained=0):
+        assert origin(f"VERSION={version} TOKEN=secret{version} {ALL}").count("draining") == drained
         return [each.containers() for each in (origin, second)]
 
     first = deploy(1)
-    updated = deploy(2)
+    updated = deploy(2, drained=2)
     assert updated[1]["db"] == first[1]["db"]
     show = "echo $MODE $VERSION $(cat /run/secrets/token) $(cat /motto)"
     for each in (origin, second):
         assert each(f"docker exec {each.project}-web-1 sh -c '{show}'") == "live 2 secret2 version 2"
     assert deploy(2) == updated
+    write([origin], "compose.yaml", FILE.replace("init: true", "init: true\n    hostname: web"))
+    updated = deploy(2, drained=2)  # only Compose's hash shows this change
 
     write([origin], "parts/db.yaml", DB.replace("'db:/data'", f"'db:/data', {IMAGE_VOLUME}"))
     if release < "2.35":
