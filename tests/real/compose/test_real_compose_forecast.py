@@ -140,7 +140,7 @@ def test_the_forecast_covers_a_takeover_a_move_and_files_on_the_origin(folders):
     write([one], "compose.override.yaml", "networks: {default: {name: renamed}}")
     assert "recreate db: it has the network" in one(f"{ALL} --dry-run")
     write([one], "compose.override.yaml", "services: {db: {memswap_limit: -1}}")
-    assert "recreate db: its settings may have changed" in one(f"{ALL} --dry-run")
+    assert "recreate db: its settings have changed" in one(f"{ALL} --dry-run")
     one("rm compose.override.yaml")
 
 

@@ -157,6 +157,10 @@ def test_an_image_gets_its_bases_new_code_and_an_unchanged_build_keeps_the_conta
     assert [each.containers() for each in folders] == running
     image = origin(f"docker image inspect --format {{{{.Id}}}} {origin.project}-app")
     assert origin(f"docker inspect --format {{{{.Image}}}} {origin.project}-app-1") == image
+    services["app"]["build"] = {"context": "app", "no_cache": True}
+    write([origin], "compose.yaml", json.dumps({"services": services}))
+    origin(f"echo 3 >version; {ALL}")
+    assert versions(folders) == ["3"] * 3
 
 
 @pytest.mark.parametrize("builder", [0, 1, 2])

@@ -19,7 +19,11 @@ ALL = f"{UP} --all"
 HEAD = "x-idle: &idle {image: busybox, init: true, stop_grace_period: 0s, command: sleep 9999}\n"
 SIMPLE = """
 services:
-  web: {<<: *idle, environment: {TOKEN: right}, volumes: ["./conf:/conf:ro"], configs: [motto]}
+  web:
+    <<: *idle
+    environment: {TOKEN: right}
+    volumes: ["./conf:/conf:ro"]
+    configs: [{source: motto, target: /inline/motto}]
 configs: {motto: {content: right}}
 """
 UNUSUAL = """
@@ -33,15 +37,23 @@ services:
     <<: *idle
     environment: [UNSET, "PRICE=$$5", "LINES=a\\nb", EMPTY=]
     volumes: ["./conf:/conf:ro", "cache:/conf/cache", "./other:/conf/a:ro", "/etc/ssl/certs:/certs:ro"]
-    tmpfs: [/conf/tmp]
+    tmpfs: [/conf/tmp/]
   rewriting:
     <<: *idle
-    command: sh -c 'echo more >>/motto; exec sleep 9999'
-    configs: [motto]
+    command: sh -c 'echo more >>/motto; rm /run/secrets/token; exec sleep 9999'
+    configs: [motto, empty]
+    secrets: [token, empty]
   sidecar: {<<: *idle, network_mode: "service:nested", volumes_from: [nested], depends_on: [job]}
   job: {<<: *idle, command: "true", volumes: ["./other:/other:ro"]}
 volumes: {cache: {}}
-configs: {motto: {content: "costs $$5"}}
+configs: {motto: {content: "costs $$5"}, empty: {environment: NOTHING}}
+secrets: {token: {environment: TOKEN}, empty: {environment: NOTHING}}
+"""
+BOUND = """
+services:
+  first: {<<: *idle, volumes: ["site:/site:ro"]}
+  second: {<<: *idle, volumes: ["site:/site:ro"], depends_on: [first]}
+volumes: {site: {driver: local, driver_opts: {type: none, o: bind, device: ./site}}}
 """
 JAIL = "FROM busybox\nRUN mkdir -p /jail /run /var && cp /bin/busybox /jail/sleep && ln -s /run /var/run\n"
 
@@ -80,7 +92,7 @@ def test_an_unknown_fault_fails_the_deployment_and_is_named(folders, faulty_comp
         ("{networks: !reset {}, network_mode: none}", "true", "the network none instead of"),
         ('{volumes: ["/etc:/conf:ro"]}', "true", "/etc at /conf instead of"),
         ('{volumes: ["./conf:/conf"]}', "true", "write access to /conf"),
-        ("{configs: !reset []}", "true", "no /motto"),
+        ("{configs: !reset []}", "true", "no /inline/motto"),
         ("{}", "echo wrong >conf/site", "another version of /conf/site"),
     ):
         faulty_compose(override, line)
@@ -89,7 +101,7 @@ def test_an_unknown_fault_fails_the_deployment_and_is_named(folders, faulty_comp
         assert "wrong" not in said
     faulty_compose("{}", "true")
     one(f"{ALL} --overwrite conf")
-    assert two.inside("web", "echo $TOKEN $(cat /conf/site /motto)") == "right rightright"
+    assert two.inside("web", "echo $TOKEN $(cat /conf/site /inline/motto)") == "right rightright"
 
 
 @pytest.mark.parametrize(("command", "host"), [(UP, "host1"), (ALL, "host2")])
@@ -98,10 +110,12 @@ def test_unusual_containers_match_and_are_kept(folders, command, host):
     write([one], "compose.yaml", HEAD + UNUSUAL)
     write([one], "placement.toml", f'default = "{host}"')
     write([one], "jail/Dockerfile", JAIL)
+    write([one], ".env", "NOTHING=\nTOKEN=secret")
     one("mkdir -p conf/cache conf/tmp; ln -s /nowhere conf/link; echo 1 | tee conf/a conf/cache/b conf/tmp/c")
     one(f"echo 2 >other; docker build --network none -qt jail jail; {command}")
     assert "mount /etc/ssl/certs is each host's own" in one(f"{command} --dry-run")
     before = [each.containers() for each in folders]
+    folders[host == "host2"].inside("rewriting", "test ! -e /empty/.env")
     assert "updating" not in one(f"touch conf/a; cp other copy; mv copy other; {command}")
     assert [each.containers() for each in folders] == before
 
@@ -116,6 +130,17 @@ def test_a_discarded_edit_does_not_keep_running(folders, command):
     assert "it has another version of /site" in one(f"{command} --dry-run")
     one(command)
     assert one.inside("web", "cat /site") == "committed"
+    one(f"cp site copy; chmod +x copy; mv copy site; {command}")
+    one.inside("web", "test -x /site")
+
+
+def test_all_services_of_a_bound_volume_get_the_folder_that_has_replaced_it(folders):
+    one = folders[0]
+    write([one], "compose.yaml", HEAD + BOUND)
+    place([one])
+    for text in ("old", "new"):
+        one(f"rm -rf site; mkdir site; echo {text} >site/page; {ALL}")
+        assert [one.inside(each, "cat /site/page") for each in ("first", "second")] == [text, text]
 
 
 @pytest.mark.parametrize("command", [UP, ALL])

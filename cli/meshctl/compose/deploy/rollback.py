@@ -160,6 +160,8 @@ def _keep_files(snapshot: Snapshot, choice: Choice, latest: dict[str, str], fetc
     folder = Path(inputs.folder)
     before = inputs.digests()
     replaced = {key for key, digest in latest.items() if before.get(key, digest) != digest}
+    projects = (each for name, each in manifest.read_all().items() if name != source.project.name)
+    shared = {path for each in projects for path in each.digests}
     unsure = set()
     single: dict[str, set[str]] = {}  # the services of each changed mount of one file
     copied = msgspec.structs.replace(source.placement, copy=(*inputs.mounts,))
@@ -174,7 +176,8 @@ def _keep_files(snapshot: Snapshot, choice: Choice, latest: dict[str, str], fetc
         lost = {key: inputs.files[key] for key in replaced - changed.keys() if Path(key).is_relative_to(root)}
         for key, each in (changed | lost).items():
             is_private = key in inputs.secrets | now.secrets or each.content.startswith(PEM)
-            is_in_checkout = folder in Path(key).parents or (mount.store.is_relative and root == mount.path)
+            is_beside = mount.store.is_relative and root == mount.path and key not in shared
+            is_in_checkout = folder in Path(key).parents or is_beside
             if is_private or each.is_rewritable or key in fetched or not is_in_checkout:
                 unsure.add(path)
         if (changed or lost) and not mount.path.is_dir():

@@ -82,8 +82,9 @@ def read(path: Path, folder: Path) -> Entry | None:
         entry.mode &= ~(stat.S_ISUID | stat.S_ISGID)  # the copy may have another owner
     elif stat.S_ISLNK(entry.mode):
         # If the project's folder is itself a link, `..` would lead elsewhere on the other hosts.
+        # A deeper link keeps its text, because a container may see it.
         elsewhere = os.path.realpath(os.path.normpath(path.parent / path.readlink()))
-        is_ambiguous = os.path.exists(path) and elsewhere != os.path.realpath(path)
+        is_ambiguous = path.parent == folder and os.path.exists(path) and elsewhere != os.path.realpath(path)
         entry.content = bytes(inputmounts.resolve(path, folder)) if is_ambiguous else os.readlink(bytes(path))
     with contextlib.suppress(KeyError):
         entry.group = grp.getgrgid(entry.gid).gr_name

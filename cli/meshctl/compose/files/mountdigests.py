@@ -25,7 +25,9 @@ def by_service(
     found: dict[str, Trees] = {}
     for service in project.services:
         texts = inputdigests.inline_texts(command, project, service).items()
-        found[service] = {target: {"": hashlib.sha256(text.encode()).hexdigest()} for target, text in texts}
+        found[service] = {
+            target: {"": hashlib.sha256(text.encode()).hexdigest()} for target, text in texts if text
+        }
     trees: dict[Path, Tree] = {}
     for store in (each for each in data.mounts_and_files(project) if str(each.path) in copied):
         for service, target in store.mounted:

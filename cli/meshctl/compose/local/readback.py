@@ -29,6 +29,7 @@ class Comparison:
     plan: Plan
     images: Digests = field(default_factory=dict)
     files: Mapping[str, Trees] = field(default_factory=dict)  # by service
+    stale_volumes: set[str] = field(default_factory=set)  # those found to be bound to a replaced folder
     _inspected: dict[str, Record] = field(default_factory=dict)  # images, by id
 
     def differences(self, containers: Iterable[Record]) -> Iterator[tuple[str, str]]:
@@ -98,16 +99,16 @@ class Comparison:
         }
         if not (targets := sorted({*sources, *trees})):
             return
-        with containerview.open_paths(container, targets) as opened:
+        with containerview.open_paths(container, {*targets, *map(os.path.dirname, targets)}) as opened:
             for target in targets if opened is not None else sorted(sources.keys() & trees.keys()):
                 seen = (sources if opened is None else opened).get(target)  # each start mounts them anew
                 try:
-                    if not seen:
-                        yield f"no {target}"
-                    elif target in sources:
+                    if target not in sources:
+                        yield from _inline_file(container, target, opened or {}, trees[target])
+                    elif seen:
                         yield from self._mount(container, target, seen, sources[target], trees.get(target))
-                    elif not _may_have_edited(container, seen):
-                        yield from _differing_files(target, mountdigests.read(seen), trees[target])
+                    else:
+                        yield f"no {target}"
                 except OSError as error:
                     yield f"a {target} that cannot be read ({os_error_text(error)})"
 
@@ -117,14 +118,17 @@ class Comparison:
         mounts = {os.path.normpath(each["Destination"]): each for each in container["Mounts"]}
         if os.path.exists(source) and not seen.samefile(source):
             if source.is_dir():
+                self.stale_volumes.add(mounts.get(target, {}).get("Name", ""))
                 yield f"a former {source} at {target}"
                 return
+            if _permissions(seen) != _permissions(source):
+                yield f"a {target} with another mode or owner"
             wanted = wanted or (mountdigests.read(source) if source.is_file() else None)
         elif mounts.get(target, {}).get("RW"):
             return  # it sees this host's copy, and may have written to it
         if wanted is None:
             return
-        covering = (*mounts, *(container["HostConfig"].get("Tmpfs") or ()))
+        covering = (*mounts, *map(os.path.normpath, container["HostConfig"].get("Tmpfs") or ()))
         skipped = {each.removeprefix(target) for each in covering if each.startswith(f"{target}/")}
         skipped |= mountdigests.own_paths(self.plan.project, self.plan.placement, source)
         hidden = tuple(f"{each}/" for each in skipped)
@@ -149,9 +153,20 @@ def find_restarted(plan: Plan) -> set[str]:
     return services
 
 
-def _may_have_edited(container: Record, inline_file: Path) -> bool:
-    """Compose copies an inline config into the container, where a program such as Redis may rewrite it."""
-    return starttimes.has_stopped(container) or starttimes.has_changed(container, [inline_file], follow=True)
+def _inline_file(container: Record, target: str, opened: Mapping[str, Path], wanted: Tree) -> Iterator[str]:
+    """Compose copies an inline config or secret into the container, whose program may edit or delete it."""
+    seen = opened.get(target)
+    written = seen or opened.get(os.path.dirname(target))
+    if starttimes.has_stopped(container) or (
+        written and starttimes.has_changed(container, [written], follow=True)
+    ):
+        return
+    yield from _differing_files(target, mountdigests.read(seen), wanted) if seen else [f"no {target}"]
+
+
+def _permissions(path: Path) -> tuple[int, int, int]:
+    status = path.stat()
+    return status.st_mode, status.st_uid, status.st_gid
 
 
 def _differing_files(target: str, seen: Tree, wanted: Tree) -> Iterator[str]:

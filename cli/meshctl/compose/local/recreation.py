@@ -157,6 +157,9 @@ def _settings_hashes(made: plan.Plan, part: str, containers: Mapping[str, list[R
     services = copy.deepcopy(project.services)
     ids = {name: found[0]["Id"] for name, found in containers.items() if found}
     modes = {f"service:{name}": f"container:{ids[name]}" for name in ids}
+    for config in services.values():
+        if config.get("memswap_limit") == "-1":  # Compose cannot read this part of its own output
+            config["memswap_limit"] = -1
     for name in ids:
         config = services[name]
         if digest := containers[name][0]["Config"]["Labels"].get(inputdigests.LABEL):
@@ -175,7 +178,7 @@ def _settings_hashes(made: plan.Plan, part: str, containers: Mapping[str, list[R
         return dict(
             map(str.split, command.output("config", "--no-consistency", "--hash=*", text=text).splitlines())
         )
-    except Failed:  # it cannot read some of its own output, such as memswap_limit: "-1"
+    except Failed:
         return {}
 
 

@@ -10,7 +10,7 @@ from meshctl.client import Client
 from meshctl.compose.files import override
 from meshctl.compose.local import interrupts, locations, readback, recreation, retiring, takeover, waiting
 from meshctl.compose.local.waiting import ELSEWHERE, Waiter
-from meshctl.compose.model import balance, survey
+from meshctl.compose.model import balance, data, survey
 from meshctl.compose.model.placement import format_names
 from meshctl.compose.model.plan import Plan, UpOptions, plan_load_balancing
 from meshctl.compose.model.project import Compose, inspect
@@ -317,11 +317,20 @@ class Rollout:
         return services.intersection([*reasons, *self.options.recreate])
 
     def _create(self, services: Collection[str], forced: set[str]) -> None:
+        self._release_stale_volumes()
         # --no-deps keeps completed jobs from running again. But if Compose 2.26 created a container with it,
         # the next plain `up` would take that container for outdated.
         if forced:
             self.compose.run(*self._up, "--no-start", "--force-recreate", *sorted(forced))
         self.compose.run(*self._up, "--no-start", *services)
+
+    def _release_stale_volumes(self) -> None:
+        """Stop all users of a volume whose folder was replaced, so that Docker binds the new one."""
+        stale = self._comparison.stale_volumes
+        stores = (each for each in data.declared_mounts(self.plan.project) if each.source in stale)
+        if names := {user for each in stores for user in each.users}.intersection(self.plan.starting()):
+            self.compose.run("stop", *sorted(names))
+        stale.clear()
 
     def _require_match(self, containers: list[Record]) -> None:
         if found := [sentence for _, sentence in self._comparison.differences(containers)]:

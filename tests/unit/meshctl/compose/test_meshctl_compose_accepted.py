@@ -114,6 +114,7 @@ def test_a_link_may_lead_out_of_a_linked_release_folder(shop):
     shop.path("host1", "").symlink_to("releases/1")
     (release / ".env").unlink()
     (release / ".env").symlink_to("../../shared/.env")
+    (release / "certs/link").symlink_to("../../../shared/.env")
     for password in "23":
         shop.deploy_password(password)
         assert shop.password() == password
@@ -177,6 +178,16 @@ def test_a_hosts_own_outside_file_is_given_up_only_by_name(shop, name):
     assert shop.path("host2", f"../conf/{name}").read_text() == "own"
     run(shop, f"up --all --overwrite ../conf/{name}")
     assert "own" not in seen(shop).values()
+
+
+def test_a_rollback_asks_about_a_mount_that_another_project_shares(shop):
+    files = FILES | {"compose.yaml": with_mount("../conf")}
+    shop.write("host1", files | {f"../blog/{name}": text for name, text in files.items()})
+    for text in "12":
+        shop.write("host1", {"../conf/site": text})
+        run(shop, "up --all")
+    run(shop, "up --all", folder="blog")
+    assert "another program may have renewed it" in run(shop, "rollback 2", 1)
 
 
 def test_a_project_may_skip_a_version_of_a_file_that_it_shares(shop):
