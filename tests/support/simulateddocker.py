@@ -102,7 +102,8 @@ class Container:
         found = {".env": "".join(f"{key}={value}\n" for key, value in variables.items() if value)}
         for mount in self.mounts:
             if self.path(mount).is_dir():
-                found |= {f"{mount}/{each.name}": each.read_text() for each in self.path(mount).iterdir()}
+                files = filter(Path.is_file, self.path(mount).iterdir())
+                found |= {f"{mount}/{each.name}": each.read_text() for each in files}
             else:
                 found[mount] = self.path(mount).read_text()
         return found
