@@ -20,7 +20,7 @@ from meshctl import dockercli
 from meshctl.client import Client, error_from_response
 from meshctl.compose.checks import checks, mountchanges
 from meshctl.compose.files import override
-from meshctl.compose.local import locations, rollout, takeover, teardown
+from meshctl.compose.local import locations, readback, rollout, takeover, teardown
 from meshctl.compose.model import networks, plan
 from meshctl.compose.model.placement import Placement
 from meshctl.compose.model.plan import UpOptions
@@ -261,6 +261,8 @@ class Fleet:
         monkeypatch.setattr(dockercli, "run_for_output", lambda _, *words: self.current.docker(*words))
         monkeypatch.setattr(Compose, "run", lambda _, *words: self.current.docker(*words))
         monkeypatch.setattr(Compose, "output", lambda *_, **__: '{"x-files": ["", ":"]}')
+        for method in ("find_restarted", "differences"):  # these containers have no settings or files
+            monkeypatch.setattr(readback.Comparison, method, lambda *_, **__: set())
         monkeypatch.setattr(takeover, "set_up_networks", lambda *_: self.current.set_up_networks())
         monkeypatch.setattr(override, "STATE", folder)
         monkeypatch.setattr(override, "write_override_files", lambda *_: None)

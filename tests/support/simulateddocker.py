@@ -117,6 +117,7 @@ class Container:
         }
         return {
             "Id": self.id,
+            "Name": f"/{self.name}",
             "Image": self.image.id,
             "Created": self.started_at,
             "Config": {
@@ -188,8 +189,8 @@ class Docker:
                 return json.dumps([self._describe(self.find(name))])
             case ["image", "ls", repository]:
                 return "\n".join(each.split(":")[1] for each in self.tags if each.split(":")[0] == repository)
-            case ["container", "inspect", name]:
-                return json.dumps([self._container(name).details()])
+            case ["container", "inspect", *names]:
+                return json.dumps([self._container(name).details() for name in names])
             case ["tag", source, name]:
                 self.tag(self.find(source), name)
             case ["rmi", *names]:

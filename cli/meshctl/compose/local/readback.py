@@ -1,11 +1,13 @@
 """Compares this host's containers with the project, by what Docker and the kernel report of them."""
 
+import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from meshctl import dockercli
 from meshctl.compose.files import inputmounts, mountdigests, starttimes
 from meshctl.compose.files.mountdigests import Tree, Trees
 from meshctl.compose.local import containerview
@@ -13,7 +15,7 @@ from meshctl.compose.model import data
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import image_digest, inspect
 from meshctl.compose.model.revision import Digests
-from meshctl.errors import os_error_text
+from meshctl.errors import Failed, os_error_text
 from meshctl.listing import Record
 from meshctl.table import abbreviate_names
 
@@ -30,16 +32,43 @@ class Comparison:
     images: Digests = field(default_factory=dict)
     files: Mapping[str, Trees] = field(default_factory=dict)  # by service
     stale_volumes: set[str] = field(default_factory=set)  # those found to be bound to a replaced folder
-    _inspected: dict[str, Record] = field(default_factory=dict)  # images, by id
+    _inspected: dict[str, Record] = field(default_factory=dict)  # containers and images, by id
 
-    def differences(self, containers: Iterable[Record]) -> Iterator[tuple[str, str]]:
+    def inspect(self, containers: list[Record], *, again: bool = False) -> list[tuple[str, Record]]:
+        """Return the service and Docker's description of each surveyed container that still exists."""
+        if ids := [each["id"] for each in containers if again or each["id"] not in self._inspected]:
+            listed = json.loads(dockercli.run(["docker", "container", "inspect", *ids]).stdout or "[]")
+            for wanted in ids:
+                self._inspected[wanted] = next((each for each in listed if each["Id"].startswith(wanted)), {})
+        return [(each["service"], found) for each in containers if (found := self._inspected[each["id"]])]
+
+    def find_restarted(self) -> set[str]:
+        """Return the services that have restarted, as at a boot, with mounted files that have changed since.
+
+        If the change has undone an edit, the label and the files are right, but the program has the edit.
+        """
+        plan = self.plan
+        containers = self.inspect(plan.before.containers(plan.me))
+        restarted = [
+            (name, each)
+            for name, each in containers
+            if each["State"]["Running"] and starttimes.has_stopped(each)
+        ]
+        return {
+            name
+            for mount in (inputmounts.find(plan.project, plan.placement) if restarted else ())
+            for name, each in restarted
+            if name in mount.store.users and starttimes.has_changed(each, mount.contents)
+        }
+
+    def differences(self, containers: list[Record], *, again: bool = False) -> Iterator[tuple[str, str]]:
         """Yield the service of each surveyed container that differs, with a sentence that says how."""
-        for each in containers:
-            if details := inspect("container", each["id"]):
-                service = each["service"]
-                found = [*self._image_and_variables(service, details), *self.attachments(service, details)]
-                if found:
-                    yield service, f"{each['name']} has {', and '.join(found)}"
+        inspected = self.inspect(containers, again=again)
+        if again and len(inspected) < len(containers):
+            raise Failed("Docker did not describe all of the project's containers", "repeat the command")
+        for service, each in inspected:
+            if found := [*self._image_and_variables(service, each), *self.attachments(service, each)]:
+                yield service, f"{each['Name'].lstrip('/')} has {', and '.join(found)}"
 
     def attachments(self, service: str, container: Record) -> list[str]:
         """Describe how an inspected container's networks and mounts differ. Raises Failed."""
@@ -134,23 +163,6 @@ class Comparison:
         hidden = tuple(f"{each}/" for each in skipped)
         visible = {name: digest for name, digest in wanted.items() if not f"{name}/".startswith(hidden)}
         yield from _differing_files(target, mountdigests.read(seen, skipped), visible)
-
-
-def find_restarted(plan: Plan) -> set[str]:
-    """Return the services that have restarted, as at a boot, with mounted files that have changed since.
-
-    If the change has undone an edit, both the label and the files are right, but the program has the edit.
-    """
-    services = set()
-    restarted = {
-        name: [*filter(starttimes.has_stopped, plan.inspect_containers(name))]
-        for name in plan.before.running(plan.me).intersection(plan.starting())
-    }
-    for mount in inputmounts.find(plan.project, plan.placement) if any(restarted.values()) else ():
-        for name in mount.store.users & restarted.keys():
-            if any(starttimes.has_changed(each, mount.contents) for each in restarted[name]):
-                services.add(name)
-    return services
 
 
 def _inline_file(container: Record, target: str, opened: Mapping[str, Path], wanted: Tree) -> Iterator[str]:

@@ -54,7 +54,8 @@ def find_changes(
     """
     containers = {name: made.inspect_containers(name) for name in made.local()}
     digests = inputdigests.for_texts(made, texts)
-    restarted = readback.find_restarted(made)
+    comparison = readback.Comparison(made)
+    restarted = comparison.find_restarted()
     hashes = _settings_hashes(made, override.part(made, balanced), containers)
 
     def reasons(name: str, container: Record) -> Iterator[Reason]:
@@ -77,7 +78,7 @@ def find_changes(
             yield _have_changed("its settings", is_uncertain=is_uncertain)
         if name in restarted:
             yield Reason(readback.RESTARTED)
-        for each in readback.Comparison(made).attachments(name, container):
+        for each in comparison.attachments(name, container):
             yield Reason(f"it has {each}")
 
     found = {
@@ -131,16 +132,12 @@ def _shared_services(config: Record) -> set[str]:
     return names | {each.partition(":")[0] for each in config.get("volumes_from", ())}
 
 
-def find_outdated(made: plan.Plan, part: str, services: set[str], present: list[Record]) -> set[str]:
+def find_outdated(
+    made: plan.Plan, part: str, services: set[str], present: list[tuple[str, Record]]
+) -> set[str]:
     """Return the services of which Compose will replace or remove one of the ``present`` containers."""
     project = made.project
-    names = services.union(*(_shared_services(project.services[name]) for name in services))
-    containers = {
-        name: [
-            *filter(None, (inspect("container", each["id"]) for each in present if each["service"] == name))
-        ]
-        for name in names
-    }
+    containers = {name: [each for service, each in present if service == name] for name in made.local()}
     hashes = _settings_hashes(made, part, containers)
 
     def is_outdated(name: str) -> bool:

@@ -43,7 +43,7 @@ class Rollout:
     balanced: dict[str, str] = field(default_factory=dict)  # the label meshd.service, by service
     _generated: dict[str, str] = field(default_factory=dict)  # those of the labels that `up` has written
     _part: str = ""  # the generated override file
-    _restarted: set[str] = field(default_factory=set)  # see ``readback.find_restarted``
+    _restarted: set[str] = field(default_factory=set)  # see ``Comparison.find_restarted``
     _comparison: readback.Comparison = field(init=False)
     _retiring: list[Record] = field(default_factory=list)  # the containers that have yet to be removed
 
@@ -97,7 +97,7 @@ class Rollout:
         with self._with_temporary_override(part) as draft:
             draft.config()  # any error shows before a container is stopped
         self._comparison = comparison
-        self._restarted = readback.find_restarted(plan)
+        self._restarted = comparison.find_restarted()
         locations.record_plan(self.client, plan)
         stopped = takeover.set_up_networks(self.client, self.original, plan, self.timeout)
         override.write_override_files(self.original, remembered, plan.project.name, part)
@@ -286,7 +286,8 @@ class Rollout:
         forced = self._find_forced(before)
         replicas = [each for each in live if not self.options.no_drain and self._has_other_replicas(each)]
         if unsure := {each["service"] for each in replicas} - restarted - forced:
-            unchanged = unsure - recreation.find_outdated(plan, self._part, unsure, now.containers(plan.me))
+            present = self._comparison.inspect(now.containers(plan.me))
+            unchanged = unsure - recreation.find_outdated(plan, self._part, unsure, present)
             replicas = [each for each in replicas if each["service"] not in unchanged]
         with (
             waiting.drain_during_replacement(self.client, plan, replicas, self.timeout),
@@ -333,7 +334,7 @@ class Rollout:
         stale.clear()
 
     def _require_match(self, containers: list[Record]) -> None:
-        if found := [sentence for _, sentence in self._comparison.differences(containers)]:
+        if found := [sentence for _, sentence in self._comparison.differences(containers, again=True)]:
             hints = [*(f"also, {each}" for each in found[1:]), MISMATCH]
             raise Failed(f"a container differs from the project: {found[0]}", "\n".join(hints))
 
