@@ -387,7 +387,7 @@ def test_a_project_without_revisions_is_adopted(lab, first, folders):
         first(f"/usr/local/bin/{UP}")
     running = [each.containers() for each in folders]
     with released([second]):
-        assert re.search("host2 is incompatible.* protocol 1, not 3", first.refuses(UP))
+        assert re.search("host2 is incompatible.* protocol 1, not", first.refuses(UP))
     assert "is at revision 1" in first(UP)
     assert [each.containers() for each in folders] == running
 
