@@ -55,7 +55,7 @@ def inline_texts(command: Compose, project: Project, service: str) -> dict[str, 
     variables = {}
     for target, definition in data.configs_and_secrets(project, service):
         if "environment" in definition:
-            variables[target] = f"${{{definition['environment']}}}"
+            variables[target] = f"${{{definition['environment']}:- }}"  # as in the generated file
         elif "content" in definition:
             texts[target] = definition["content"].replace("$$", "$")
     return texts | dict(zip(variables, references.interpolate(command, [*variables.values()]), strict=True))

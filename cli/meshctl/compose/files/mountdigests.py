@@ -26,7 +26,7 @@ def by_service(
     for service in project.services:
         texts = inputdigests.inline_texts(command, project, service).items()
         found[service] = {
-            target: {"": hashlib.sha256(text.encode()).hexdigest()} for target, text in texts if text
+            target: {"": hashlib.sha256(text.encode()).hexdigest()} for target, text in texts if text.strip()
         }
     trees: dict[Path, Tree] = {}
     for store in (each for each in data.mounts_and_files(project) if str(each.path) in copied):

@@ -28,7 +28,7 @@ RETRY_S = 0.2
 def open_paths(container: Record, paths: Collection[str]) -> Iterator[dict[str, Path] | None]:
     """Yield a path on this host for each of an inspected container's ``paths`` that exists. Raises Failed.
 
-    Yields None if the container does not run, or is sandboxed.
+    Yields None if the container does not run, or is sandboxed, or if this is a dry run without root.
     """
     with contextlib.ExitStack() as stack:
         if (namespace := _open_mount_namespace(container)) is None:
@@ -54,7 +54,7 @@ def _open_inside(namespace: int, paths: Collection[str]) -> dict[str, int]:
 
 
 def _open_mount_namespace(container: Record) -> int | None:
-    if SANDBOXED_RUNTIME.search(container["HostConfig"].get("Runtime", "")):
+    if os.geteuid() or SANDBOXED_RUNTIME.search(container["HostConfig"].get("Runtime", "")):
         return None
     name = container["Name"].lstrip("/")
     for _ in range(ATTEMPTS):

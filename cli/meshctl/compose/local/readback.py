@@ -73,9 +73,7 @@ class Comparison:
     def attachments(self, service: str, container: Record) -> list[str]:
         """Describe how an inspected container's networks and mounts differ. Raises Failed."""
         found = [*self._networks(service, container), *self._volumes(service, container)]
-        if found or os.geteuid():  # a dry run needs no root
-            return found
-        return [*self._contents(service, container)]
+        return found or [*self._contents(service, container)]
 
     def _image_and_variables(self, service: str, container: Record) -> Iterator[str]:
         project = self.plan.project
@@ -130,7 +128,7 @@ class Comparison:
             return
         with containerview.open_paths(container, {*targets, *map(os.path.dirname, targets)}) as opened:
             for target in targets if opened is not None else sorted(sources.keys() & trees.keys()):
-                seen = (sources if opened is None else opened).get(target)  # each start mounts them anew
+                seen = (sources if opened is None else opened).get(target)  # each start mounts them again
                 try:
                     if target not in sources:
                         yield from _inline_file(container, target, opened or {}, trees[target])

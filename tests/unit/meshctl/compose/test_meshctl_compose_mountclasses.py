@@ -63,7 +63,7 @@ def test_a_read_only_mount_that_cannot_be_copied_must_be_declared(
     assert "is not copied" not in shop.site.meshctl(shop.site.hosts["host1"], "shop", "up", "--all").output
 
 
-@pytest.mark.parametrize("line", ["up", "up --all"])
+@pytest.mark.parametrize("line", [pytest.param("up", marks=pytest.mark.root), "up --all"])
 def test_a_writable_file_on_the_origin_must_be_declared_once_it_changes(shop, line):
     mount(shop, {"app.ini": "1", "placement.toml": 'default = "host1"\n'}, "app.ini")
     shop.run("host1", "up --all")

@@ -28,7 +28,7 @@ def on_origin(shop):
     return shop
 
 
-@pytest.mark.parametrize("line", ["up", "up --all"])
+@pytest.mark.parametrize("line", [pytest.param("up", marks=pytest.mark.root), "up --all"])
 @pytest.mark.parametrize(("edit", "is_kept"), [("good", True), ("discarded", False)])
 def test_a_replaced_file_recreates_its_service_only_if_the_container_sees_other_content(
     on_origin, line, edit, is_kept
