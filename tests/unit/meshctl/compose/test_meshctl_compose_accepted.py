@@ -27,7 +27,7 @@ def with_mount(source):
     return f'{COMPOSE}      - {{type: bind, source: "{source}", target: /conf, read_only: true}}\n'
 
 
-@pytest.mark.parametrize("line", ["up --all", "up"])
+@pytest.mark.parametrize("line", ["up --all", pytest.param("up", marks=pytest.mark.root)])
 @pytest.mark.parametrize(("value", "status"), [("2", 0), ("3", 1), ("", 1)])
 def test_an_exported_variable_may_move_to_the_env_file_with_its_value(shop, line, value, status):
     run(shop, "up --all", PASSWORD="2")

@@ -79,6 +79,7 @@ def test_the_edits_of_two_hosts_do_not_replace_each_other(shop):
     assert "changed on both hosts" in shop.run("host1", "fetch host3", 1)
 
 
+@pytest.mark.root
 def test_work_in_progress_on_an_unplaced_host_neither_blocks_a_colleague_nor_undoes_the_result(shop):
     shop.write("host1", {"certs/README": "a draft"})
     shop.write("host2", {".env": "PASSWORD=2\n"})
