@@ -28,12 +28,12 @@ DATABASES = """
 services:
   db:
     <<: *idle
-    secrets: [password, token]
+    secrets: [password]
     volumes: [rows:/data, "./seed:/backup:ro", ./db.conf:/etc/db.conf]
   cache: {<<: *idle, volumes: [./cache.conf:/etc/cache.conf, "./seed:/backup:ro"]}
   app: {<<: *idle, environment: [VERSION], volumes: ["./conf:/conf:ro"]}
 volumes: {rows: {}}
-secrets: {password: {file: password}, token: {environment: VERSION}}
+secrets: {password: {file: password}}
 """
 
 

@@ -14,7 +14,6 @@ from meshctl.compose.files.inputmounts import InputMount
 from meshctl.compose.model import data
 from meshctl.compose.model.plan import Plan
 from meshctl.compose.model.project import Compose, Project
-from meshctl.listing import Record
 
 LABEL = "meshctl.compose.inputs"  # the daemon reports an unknown label that starts with "meshd."
 FORMAT = "2:"  # starts the label's value. Up to 0.2.2314, it covered other mounts, and could be missing.
@@ -38,15 +37,12 @@ def for_texts(plan: Plan, inline: Mapping[str, dict[str, str]]) -> dict[str, str
         for each in [] if is_takeover else plan.inspect_containers(service)[:1]:
             # A new label would recreate a container of an earlier version, even if its inputs are the same.
             old = each["Config"]["Labels"].get(LABEL, "")
-            if not old.startswith(FORMAT) and (old == digest or not _may_be_outdated(each, mounts, texts)):
+            files = (path for mount in mounts for path in mount.contents)
+            if old.startswith(FORMAT):
+                continue
+            if old == digest or not (texts or starttimes.has_changed(each, files)):
                 found[service] = old
     return {service: label for service, label in found.items() if label}
-
-
-def _may_be_outdated(container: Record, mounts: list[InputMount], texts: dict[str, str]) -> bool:
-    """Inline texts are read back from the container, but only during its first run."""
-    files = (path for mount in mounts for path in mount.contents)
-    return starttimes.has_changed(container, files) or (bool(texts) and starttimes.has_stopped(container))
 
 
 def inline_texts(command: Compose, project: Project, service: str) -> dict[str, str]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from meshctl.client import Client
-from meshctl.compose.files import override
+from meshctl.compose.files import mountdigests, override
 from meshctl.compose.local import interrupts, locations, readback, recreation, retiring, takeover, waiting
 from meshctl.compose.local.waiting import ELSEWHERE, Waiter
 from meshctl.compose.model import balance, data, survey
@@ -70,7 +70,8 @@ class Rollout:
     def run(self, remembered: Record) -> None:
         """Start this host's part on its own. Later commands use the ``remembered`` options. Raises Failed."""
         plan = self.plan
-        self.prepare(remembered, readback.Comparison(plan))
+        inline = mountdigests.by_service(self.original, plan.project, plan.placement, copied=())
+        self.prepare(remembered, readback.Comparison(plan, files=inline))
         # Replicas serve until their successors do. Other containers go first, to free their addresses.
         self.retire([name for name in plan.project.services if not plan.wants_balancing(name)])
         self.start_in_order(plan.starting(), set())
